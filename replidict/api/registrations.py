@@ -210,8 +210,10 @@ class BaseRegistration(Unpicklable, Generic[V]):
 
     @property
     def is_registered(self) -> bool:
-        """Whether the key exists, and its lease is known to be valid. False during an outage, after somebody has
-        deleted the key, and after `close`."""
+        """Whether the key exists, and its lease is known to be valid.
+
+        False during an outage, after somebody has deleted the key, and after `close`.
+        """
         return self._keeper.is_stored
 
     def _begin(self, waiter: Waiter, value: V) -> Steps[None]:

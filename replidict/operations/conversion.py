@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
 from functools import lru_cache, partial
@@ -270,9 +271,8 @@ class _Pydantic:
             raise TypeError(f"pydantic: {re.split(r'[.] ', error.message)[0]}") from error
         self._invalid = pydantic.ValidationError
         self._by_alias = not any(map(_has_confusable_alias, parts))
-        self._aliases: dict[str, list[str]] = {}  # the names of the fields that have each alias
-        for name, alias in (pair for part in parts if is_model(part) for pair in aliases_of(part)):
-            self._aliases.setdefault(alias, []).append(name)
+        self._aliases = {pair for part in parts if is_model(part) for pair in aliases_of(part)}
+        self._any_alias = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(alias)) for _, alias in self._aliases))
         literals = [each for part in parts if get_origin(part) is Literal for each in get_args(part)]
         self._members = [each for each in literals if isinstance(each, Enum)]
 
@@ -288,7 +288,7 @@ class _Pydantic:
         return plain(dumped, _dump_object, value)
 
     def load(self, data: Any) -> Any:
-        if not self._aliases or not any(self._shadowed(record) for record in dicts_in(data)):
+        if not self._aliases or not self._has_name_and_alias(data):
             return self._validate(data, self._by_alias)
         # pydantic prefers an alias to the field's own name. Only a value shows which dicts belong to which class.
         try:
@@ -298,11 +298,12 @@ class _Pydantic:
         drop_aliases(value, data := deepcopy(data))
         return self._validate(data, self._by_alias)
 
-    def _shadowed(self, record: dict[Any, Any]) -> bool:
-        """Whether a dict has both the name and an alias of a field."""
-        return not self._aliases.keys().isdisjoint(record) and any(
-            name in record for key in record for name in self._aliases.get(key, ())
-        )
+    def _has_name_and_alias(self, data: Any) -> bool:
+        """Whether a dict in the data has both the name and an alias of a field."""
+        with suppress(TypeError, ValueError, OverflowError):  # searching the bytes is much faster, and usually enough
+            if not self._any_alias.search(msgspec.msgpack.encode(data)):
+                return False
+        return any(name in record and alias in record for record in dicts_in(data) for name, alias in self._aliases)
 
     def _validate(self, data: Any, by_alias: bool) -> Any:
         while True:

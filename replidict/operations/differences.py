@@ -181,10 +181,10 @@ def _of_object(value: Any, back: Any) -> list[Difference]:
     """Compare two objects of a class that has no named fields, such as paths."""
     if isinstance(value, re.Pattern) and value.flags != back.flags:
         return [Difference("lost", "the flags of the pattern would be lost")]
-    with suppress(TypeError, ValueError):  # an array has no truth value
+    with suppress(Exception):  # an array, for instance, has no truth value
         if value == back:
             return []
-    with suppress(TypeError):  # the class may not define `==`, so compare the state that `copy.copy` would use
+    with suppress(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
         state, other = value.__reduce_ex__(2), back.__reduce_ex__(2)
         if not any(state[3:]) and not differences(state[1:3], other[1:3]):
             return []

@@ -134,7 +134,9 @@ def test_typed_views_and_codecs(tmp_path, custom):
         assert users.scan(versioned=True) == [("ann", (User("Ann"), revision))]
         assert d.transact(lambda t: t.sub(users).versioned("ann")) == (User("Ann"), revision)
         assert users.transact(lambda t: t.versioned("absent")) is None
-        assert users.set_if(5, User("Bob"), revision=revision) is None and not users.delete(5, revision=revision)
+        assert users.set_if("absent", User("Bob"), revision=revision) is None and not users.delete(
+            "absent", revision=revision
+        )
         assert users.delete("ann", revision=revision) and d == {}
 
 
