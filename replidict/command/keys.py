@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -74,16 +75,23 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         click.echo(shown(value, literal, but="\t\n" if is_terminal(sys.stdout) else None), color=True)
 
 
+def _fence(text: str) -> tuple[str, int]:
+    """Parse NAME:TOKEN. The name may contain colons."""
+    name, _, token = utf8(text).rpartition(":")
+    if not 0 < len(name) <= 1000 or not re.fullmatch("[0-9]{1,19}", token) or int(token) > NUMBER_MAX:
+        raise click.BadParameter(f"{brief(text)} is not a lock's name and token, such as nightly:$REPLIDICT_LOCK_TOKEN")
+    return name, int(token)
+
+
 @click.command("set")
 @click.argument("key", type=utf8)
 @click.argument("value", type=utf8, required=False)
 @literal_key_option
 @click.option("-l", "--literal", is_flag=True, help="Parse the value as JSON or a Python literal.")
 @click.option("--if-absent", is_flag=True, help="Store only if the key doesn't exist.")
-@click.option(
-    "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Store only if the key is at revision N."
-)
+@click.option("--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Store only at revision N.")
 @click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Delete the key after this time.")
+@click.option("--fence", type=_fence, metavar="NAME:TOKEN", help="Store only if the lock is held with this token.")
 @as_json_option
 @reaching
 def set_value(
@@ -95,11 +103,12 @@ def set_value(
     if_absent: bool,
     if_revision: int | None,
     ttl: float | None,
+    fence: tuple[str, int] | None,
     as_json: bool,
 ) -> None:
     """Set KEY to VALUE, or to the contents of standard input.
 
-    Exit status: 1 condition failed, 3 nothing stored, 4 outcome unknown.
+    Exit status: 1 condition failed, 3 not stored, 4 unknown, 76 lock lost.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent and --if-revision can't be used together")
@@ -115,7 +124,9 @@ def set_value(
         if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
             check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
         answer: msg.ConditionAnswer | msg.RevisionAnswer
-        if ttl is not None:
+        if fence is not None:
+            answer = client.request(msg.SetFencedRequest, name, data, *fence, ttl, if_absent, if_revision)
+        elif ttl is not None:
             answer = client.request(msg.SetWithTtlRequest, name, data, ttl, if_absent, if_revision)
         elif if_revision is not None:
             answer = client.request(msg.ReplaceRequest, name, data, if_revision)

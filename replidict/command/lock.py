@@ -32,7 +32,7 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.client import UnreachableError
 from replidict.command.literals import shown, utf8
 from replidict.command.options import Protection, Seconds, node_options, nodes_of
-from replidict.command.output import NO_ANSWER, Failure
+from replidict.command.output import LOST, NO_ANSWER, Failure
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.threads import clock
@@ -42,7 +42,7 @@ if sys.platform == "win32":
 else:
     from replidict.command.process_group import ProcessGroup, WatchdogEnded
 
-BUSY, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
+BUSY, NOT_EXECUTABLE, NOT_FOUND = 75, 126, 127
 """The exit statuses that only this command has. 75 is `EX_TEMPFAIL`, and the last two are those of a shell."""
 
 START_BEFORE, TERMINATE_AT, KILL_AT = 0.5, 0.7, 1 - CLOCK_DRIFT

@@ -18,6 +18,7 @@ from typing_extensions import Buffer, override
 from replidict.client import UnreachableError
 from replidict.errors import (
     DiskFull,
+    LockLost,
     NotCommitted,
     OutcomeUnknown,
     ReadTimeout,
@@ -42,16 +43,19 @@ from replidict.machine.codec import to_json
 #     7    refused: the secret or the certificates don't match, or are missing
 #     8    not done, and never will be: the node was removed, or its cluster was recovered without it; don't start the
 #          node again
+#     76   a lock is no longer held
 #     130  interrupted by Ctrl-C before any write was sent (once a write has been sent, the status is 4)
 
 
 NOT_DONE = 1
 UNKNOWN = 4
 NO_ANSWER = 6
+LOST = 76
 INTERRUPTED = 130
 
 _STATUS: list[tuple[type[ReplidictError], int]] = [
     (RemovedError, 8),  # must come before its base class NotCommitted, whose status means "try again"
+    (LockLost, LOST),  # so must this
     (DiskFull, 5),
     (NotCommitted, 3),
     (OutcomeUnknown, UNKNOWN),

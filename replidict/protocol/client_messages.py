@@ -440,7 +440,29 @@ class SetWithTtlRequest(WriteRequest, frozen=True, tag=22):
     @property
     def answer(self) -> type[ConditionAnswer | RevisionAnswer]:
         """The type of the answer, which depends on whether there is a condition."""
-        return ConditionAnswer if self.if_absent or self.if_revision is not None else RevisionAnswer
+        return _answer_to_set(self)
+
+
+class SetFencedRequest(WriteRequest, frozen=True, tag=44):
+    """Store a value, provided that `lock` is held with `token`. The other fields are those of `SetWithTtlRequest`."""
+
+    since = 5
+    key: bytes
+    value: bytes
+    lock: _Name
+    token: Number
+    ttl: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    if_absent: bool = False
+    if_revision: Number | None = None
+
+    @property
+    def answer(self) -> type[ConditionAnswer | RevisionAnswer]:
+        """The type of the answer, which depends on whether there is a condition besides the fence."""
+        return _answer_to_set(self)
+
+
+def _answer_to_set(request: SetWithTtlRequest | SetFencedRequest) -> type[ConditionAnswer | RevisionAnswer]:
+    return ConditionAnswer if request.if_absent or request.if_revision is not None else RevisionAnswer
 
 
 class ListEntriesRequest(Listing, frozen=True, tag=23):
@@ -564,6 +586,7 @@ Request = (
     | GetLocksRequest
     | BreakLockRequest
     | SetWithTtlRequest
+    | SetFencedRequest
     | ListEntriesRequest
     | ExportRequest
     | SetManyRequest

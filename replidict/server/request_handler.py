@@ -211,7 +211,8 @@ class RequestHandler:
             msg.SetRequest: self._set,
             msg.AddRequest: partial(self._set, if_absent=True),
             msg.ReplaceRequest: lambda request, call: self._set(request, call, if_revision=request.revision),
-            msg.SetWithTtlRequest: self._set_with_ttl,
+            msg.SetWithTtlRequest: self._set_with_options,
+            msg.SetFencedRequest: self._set_with_options,
             msg.SetManyRequest: self._set_many,
             msg.IncrementRequest: self._increment,
             msg.DeleteRequest: self._delete,
@@ -339,7 +340,7 @@ class RequestHandler:
 
     def _set(
         self,
-        request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest,
+        request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest | msg.SetFencedRequest,
         call: _Call,
         modifiers: Modifiers = PLAIN,
         if_absent: bool = False,
@@ -357,8 +358,9 @@ class RequestHandler:
         revision = run(self._node, Waiter.write, self._operations.put(key, value, modifiers), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _set_with_ttl(self, request: msg.SetWithTtlRequest, call: _Call) -> Answer:
-        modifiers = Modifiers(milliseconds(ttl_of(request.ttl)))
+    def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
+        fence = (request.lock, request.token) if isinstance(request, msg.SetFencedRequest) else None
+        modifiers = Modifiers(None if request.ttl is None else milliseconds(ttl_of(request.ttl)), fence=fence)
         return self._set(request, call, modifiers, request.if_absent, request.if_revision)
 
     def _delete(

@@ -218,6 +218,20 @@ def test_a_script_without_a_shebang(d, tmp_path):
     assert run(d, "lock", "job", "--", tmp_path / "binary").exit_code == 126
 
 
+def test_a_fenced_write(d):
+    """`set --fence` stores only while the lock is held with that token, and combines with the other options."""
+    with d.lock("a:job") as held:
+        fence = ["--fence", f"a:job:{held.token}"]
+        assert run(d, "set", "key", "first", "--ttl", "600", *fence).exit_code == 0 and d.ttl("key") > 0
+        assert run(d, "set", "key", "second", "--if-absent", *fence).exit_code == 1
+    for options in ([], ["--if-revision", d.versioned("key").revision]):
+        late = run(d, "set", "key", "late", *options, *fence)
+        assert late.exit_code == 76 and "no longer" in late.stderr
+    for wrong in ("job", "job:", ":1", "job:-1", "job:" + "9" * 19):
+        assert run(d, "set", "key", "wrong", "--fence", wrong).exit_code == 2
+    assert d["key"] == "first"
+
+
 def test_a_shared_lock(d):
     """With `--shared`, the command runs beside other shared holders, but not beside an exclusive one."""
     for shared, options, status in [(True, ["--shared"], 0), (True, [], 75), (False, ["--shared"], 75)]:

@@ -345,6 +345,8 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
             assert f"level {LEVEL - 1}" in lines[0].stdout and PREVIOUS in lines[1].stdout
             assert str(nodes[0].address) in lines[1].stdout and str(nodes[1].address) in lines[1].stdout
             assert nodes[1].do("ttl", "k") > 800
+    old, new = (command(ROOT, node, "set", "k", "fenced", "--fence", "job:1") for node in nodes)
+    assert (old.returncode, new.returncode) == (1, 76) and "can't do this" in old.stderr, "no fence is ignored"
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.3.0"])
