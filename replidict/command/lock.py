@@ -199,7 +199,7 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
         except LockLost as error:
             raise Failure(f"{error}. The command was killed", LOST) from error
         except WatchdogEnded as error:
-            raise Failure(f"the command under the lock {held.name!r} was killed, because {error}", LOST) from error
+            raise Failure(f"the command under the lock {held.name!r} {error}", LOST) from error
 
 
 def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> int:

@@ -39,7 +39,7 @@ PATIENCE_SECONDS = 3.0
 
 
 class WatchdogEnded(Exception):
-    """The watchdog has ended before the command did. The message says why."""
+    """The watchdog has ended before the command did. The message says what became of the command, and why."""
 
 
 class ProcessGroup:
@@ -103,10 +103,11 @@ class ProcessGroup:
         are left out. Returns False if nobody got it."""
         if not self._has_descendants:
             return self.send(number)
+        root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
         found = [
             each
-            for each in descendants(os.getpid(), self._strangers)
-            if each.is_alive and each.pid != self._watchdog.pid and (daemons or each.session == os.getsid(0))
+            for each in descendants(root, self._strangers)
+            if each.is_alive and (daemons or each.session == os.getsid(0))
         ]
         reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
         return sum(kill(each.pid, number) for each in found if each.group != self._leader) > 0 or reached
@@ -173,7 +174,7 @@ class ProcessGroup:
         except EOFError:
             status = self._watchdog.wait()
             why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
-            raise WatchdogEnded(why) from None
+            raise WatchdogEnded(f"{'was killed' if self._leader else 'was not run'}, because {why}") from None
         match report:
             case "started", int(pid):
                 self._leader = pid
