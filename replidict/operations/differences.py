@@ -13,11 +13,12 @@ from collections import deque
 from collections.abc import Mapping, Set
 from contextlib import suppress
 from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from replidict.errors import brief
-from replidict.operations.plain_data import SCALARS, SEQUENCES, at, fields_of, is_model
+from replidict.operations.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
 
 
 class Difference(NamedTuple):
@@ -101,7 +102,9 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
         if name not in others:
             found[name] = [_LOST]
         elif different := differences(field, others[name], name not in given):
-            was_read = name in getattr(back, "__pydantic_fields_set__", others) and not _is_emptied(field, others[name])
+            was_read = name in getattr(back, "__pydantic_fields_set__", others) and not _is_reset(
+                kind, name, field, others[name]
+            )
             found[name] = different if was_read else [*(each for each in different if each.kind == "class"), _LOST]
     if len(others) > len(fields) and not is_model(kind):  # a field that was unset has got its default
         found |= {name: [_LOST] for name in others if name not in fields}
@@ -116,13 +119,17 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
     ]
 
 
-def _is_emptied(value: Any, back: Any) -> bool:
-    """Whether nothing is left of a value, as after `self.items = []` in `__post_init__`. That is not tidying."""
+def _is_reset(kind: Any, name: str, value: Any, back: Any) -> bool:
+    """Whether a field has come back empty or as its default, as after `self.items = []` in `__post_init__`. That is not
+    tidying, unless it held nothing, or a text that differs only in case and spaces."""
     if isinstance(value, str):
-        value = value.strip()
-    return all(type(each) in SCALARS or isinstance(each, (*_COLLECTIONS, dict)) for each in (value, back)) and (
-        bool(value) and not back
-    )
+        value = value.strip().casefold()
+        if isinstance(back, str) and value == back.strip().casefold():
+            return False
+    if not all(type(each) in SCALARS or isinstance(each, (*_COLLECTIONS, dict, Enum)) for each in (value, back)):
+        return False
+    default = defaults_of(kind).get((field_names(kind) or {}).get(name, name))
+    return bool(value) and (not back or (type(back) is type(default) and not differences(back, default)))
 
 
 @lru_cache(maxsize=1024)

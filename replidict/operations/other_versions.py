@@ -6,16 +6,14 @@ a class, and for which.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
 from itertools import product
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from replidict.operations.plain_data import aliases_of, field_names, is_model, parts, without_root
+from replidict.operations.plain_data import FACTORY, aliases_of, defaults_of, field_names, parts, without_root
 
 _NESTED: Final = frozenset({dict, list, tuple})
 
@@ -83,6 +81,7 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     if isinstance(stored, dict):
         if names is not None:
             known = {*names, *(alias for _, alias in aliases_of(kind))}
+            stored = _by_names(kind, stored)
         elif isinstance(old, Mapping) and old.keys() < stored.keys():  # a `TypedDict`, which ignores unknown keys
             known = set(old)
         else:
@@ -98,6 +97,15 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     for before, after in [(step, step) for step in news] if steps is None else steps:
         if after in news and (before in stored if isinstance(stored, dict) else before < len(stored)):
             yield from unknown_fields(olds.get(before, UNREADABLE), stored[before], news[after], data[after])
+
+
+def _by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a record that also has each field under its own name, if it was stored under an alias."""
+    return {
+        name: stored[alias]
+        for name, alias in aliases_of(kind)
+        if alias in stored and not hasattr(kind.__pydantic_fields__[name].validation_alias, "path")
+    } | stored
 
 
 def _paired(stored: Any, data: Any) -> list[tuple[int, int]]:
@@ -179,19 +187,7 @@ def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
             given = set(list(names)[: len(mine)])
         assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
         for stored, name in names.items():
-            if stored not in given and name in _with_factory(kind):
+            if stored not in given and defaults_of(kind)[name] is FACTORY:
                 assign(value, name, getattr(other, name))
     for step in mine.keys() & others.keys():
         adopt_defaults(mine[step], data[step], others[step], other_data[step])
-
-
-@lru_cache(maxsize=1024)
-def _with_factory(kind: Any) -> set[str]:
-    """Return the attributes of a class that have a default factory."""
-    if is_model(kind):
-        return {name for name, field in kind.__pydantic_fields__.items() if field.default_factory is not None}
-    if issubclass(kind, msgspec.Struct):
-        return {field.name for field in msgspec.structs.fields(kind) if field.default_factory is not msgspec.NODEFAULT}
-    if dataclasses.is_dataclass(kind):
-        return {field.name for field in dataclasses.fields(kind) if field.default_factory is not dataclasses.MISSING}
-    return {field.name for field in getattr(kind, "__attrs_attrs__", ()) if hasattr(field.default, "factory")}

@@ -28,6 +28,9 @@ SCALARS: Final = frozenset(
 )
 SEQUENCES: Final = (list, tuple, deque)
 
+FACTORY: Final = object()
+"""Stands for a default that a factory makes."""
+
 
 class Mismatch(Exception):
     """A value does not fit its type. The message names the field."""
@@ -64,6 +67,25 @@ def field_names(kind: Any) -> Mapping[str, str] | None:
     else:
         return None
     return {name: name for name in names}
+
+
+@lru_cache(maxsize=1024)
+def defaults_of(kind: Any) -> dict[str, Any]:
+    """Return the default of each attribute in `field_names`, or `FACTORY`. For an attribute without a default, this is
+    its library's marker."""
+    if is_model(kind):
+        fields = kind.__pydantic_fields__.items()
+    elif issubclass(kind, msgspec.Struct):
+        fields = [(field.name, field) for field in msgspec.structs.fields(kind)]
+    elif hasattr(kind, "__attrs_attrs__"):
+        return {
+            each.name: FACTORY if hasattr(each.default, "factory") else each.default for each in kind.__attrs_attrs__
+        }
+    elif _is_named_tuple(kind):
+        return {name: kind._field_defaults.get(name, UNSET) for name in kind._fields}
+    else:
+        fields = [(field.name, field) for field in dataclasses.fields(kind)]
+    return {name: FACTORY if callable(field.default_factory) else field.default for name, field in fields}
 
 
 def fields_of(value: Any) -> dict[Any, Any] | None:

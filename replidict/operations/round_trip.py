@@ -9,7 +9,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -87,13 +87,15 @@ class RoundTrips:
         serializers, which their validators may rely on."""
         if not differences(value, back):
             return data
-        mine, others, fields = parts(value, data), parts(back, data), fields_of(without_root(value))
-        if isinstance(value, set | frozenset) or not mine or mine.keys() != others.keys():
+        value, back = without_root(value), without_root(back)
+        mine, others, fields = parts(value, data), parts(back, data), fields_of(value)
+        has_other_keys = isinstance(value, Mapping) and value.keys() != back.keys()
+        if isinstance(value, Set) or has_other_keys or not mine or mine.keys() != others.keys():
             return self._converter.dump_own(value)
         restored = {step: self._restored(part, others[step], data[step]) for step, part in mine.items()}
         if not isinstance(data, dict):
             return type(data)(restored.get(position, item) for position, item in enumerate(data))
-        backs = fields_of(without_root(back)) or {}
+        backs = fields_of(back) or {}
         for name, field in (fields or {}).items():
             if name not in data and (name not in backs or differences(field, backs[name])):
                 restored[name] = self._converter.dump_own(field)

@@ -118,6 +118,7 @@ class Tidy(BaseModel):
     email: Annotated[str, AfterValidator(str.lower)]
     tags: Annotated[list[str], AfterValidator(lambda tags: sorted(set(tags)))]
     scores: tuple[float, ...]
+    role: Annotated[str, AfterValidator(str.lower)] = "guest"
     folder: Path = "/srv"
     proof: pydantic.Base64Bytes = b"abc"
 
@@ -125,7 +126,7 @@ class Tidy(BaseModel):
 @pytest.mark.parametrize("exact", [None, True])
 def test_coercion_and_tidying_pass(d, exact):
     view = d.sub("v/", type=Tidy, exact=exact)
-    view["k"] = Tidy.model_construct(email="Ann@Example.com", tags=["b", "a", "b"], scores=[1])
+    view["k"] = Tidy.model_construct(email="Ann@Example.com", tags=["b", "a", "b"], scores=[1], role="Guest")
     assert view["k"] == Tidy(email="ann@example.com", tags=["a", "b"], scores=(1.0,), folder=Path("/srv"))
 
 

@@ -114,6 +114,10 @@ class Migrated(BaseModel):
         return data | {"comment": data["note"]} if "note" in data else data
 
 
+class Parcel(BaseModel):
+    content: Line = Field(alias="Content")
+
+
 A, B = line("a", color="red"), line("b", color="blue")
 
 
@@ -127,6 +131,7 @@ A, B = line("a", color="red"), line("b", color="blue")
         (frozenset[Line], [A, B], frozenset({Line("b")}), [B]),
         (dict[str, Line], {"x": A, "y": B}, {"y": Line("b", 2)}, {"y": B | {"count": 2}}),
         (dict[int, Line], {1: A, 2: B}, {2: Line("b")}, {2: B}),
+        (Parcel, {"Content": A}, Parcel(Content=Line("a", 2)), {"content": A | {"count": 2}}),
         (Line | None, A, None, None),
         (Card | Cash, {"kind": "card", "number": 1}, Cash(), {"kind": "cash"}),
         (Card | Cash, {"kind": "card", "number": 1}, Card(), {"kind": "card", "number": 1}),

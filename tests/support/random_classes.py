@@ -86,6 +86,8 @@ FIELDS = [
     (Annotated[dt.datetime, PlainSerializer(lambda when: f"{when:%Y-%m-%d %H:%M}")], [REPEATED]),
     (Annotated[list[int], PlainSerializer(lambda items: items[:1])], [[1], [1, 2]]),
     (Annotated[int, PlainSerializer(lambda count: f"{count} items")], [3]),
+    (dict[Annotated[str, PlainSerializer(lambda key: key[:2])], int], [{"abc": 1}]),
+    (set[Annotated[str, PlainSerializer(lambda item: item[:2])]], [{"abc"}]),
     (Annotated[str, AfterValidator(str.lower)], ["ann"]),
     (Annotated[str, AfterValidator(lambda text: sha256(text.encode()).hexdigest())], ["password"]),
 ]
@@ -142,9 +144,13 @@ def _no_tags(self):
     self.tags = []
 
 
+def _new_status(self):
+    self.status = "new"
+
+
 def _dataclass(rng, fields):
     kinds, values = _split(fields)
-    feature, listed, body = rng.choice(["", "eq", "code", "tags", "pydantic"]), list(kinds.items()), {}
+    feature, listed, body = rng.choice(["", "eq", "code", "tags", "status", "pydantic"]), list(kinds.items()), {}
     if feature == "code":
         listed, body = (
             [*listed, ("code", str, dataclasses.field(default="", compare=False))],
@@ -152,12 +158,16 @@ def _dataclass(rng, fields):
         )
     elif feature == "tags":
         listed, body = [*listed, ("tags", list[str], None)], {"__post_init__": _no_tags}
+    elif feature == "status":
+        listed, body = [*listed, ("status", str, "new")], {"__post_init__": _new_status}
     kind = dataclasses.make_dataclass("Data", listed, namespace=body, eq=feature != "eq")
     kind.__module__ = __name__
     kind = pydantic.dataclasses.dataclass(kind) if feature == "pydantic" else kind
     value = kind(**values)
     if feature == "tags":
         value.tags.append("added later")
+    elif feature == "status":
+        value.status = "paid"
     return kind, value
 
 
