@@ -99,8 +99,7 @@ class Duplicates:
         for other in self._state.peers.values():
             if other.report is not None:
                 elsewhere.update(other.report.refused.get(peer.address, ()))
-        # This node may have refused a process with the peer's own id: old releases have none, and a copy of a running
-        # machine has the same one.
+        # This node may have refused a process with the peer's own id: a copy of a running machine has the same one.
         rivals = (elsewhere - {peer.process}) | set(peer.refused)
         return sorted(rival.process_id for rival in rivals if rival.node_id == peer.process.node_id)
 

@@ -374,8 +374,7 @@ class Follower:
 #    these changes what `route` returns, and `Proposals` then resends the unanswered commands.
 # 3. A program or node with higher limits may send a command that is too large for the leader's `Options`. An empty
 #    batch is appended instead, so that the sender learns that nothing was written. Members accept each other's entries
-#    regardless of their own `Options`. The exception is release 0.2.0, which stops acknowledging entries that exceed
-#    its own limits: upgrade such members before you raise a limit.
+#    regardless of their own `Options`.
 
 
 BESIDE_COMMAND = 512 * 1024
