@@ -51,7 +51,12 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--node-within", 1.5, "... after the node was killed"),
     ],
     "connected": [SECONDS, SEED],
-    "crowd": [("--clients", 1500, None), ("--each", 100, "clients in one process"), ("--rounds", 2, "writes of each")],
+    "crowd": [
+        ("--clients", 1500, None),
+        ("--each", 100, "clients in one process"),
+        ("--rounds", 2, "writes of each"),
+        ("--slowdown", 1, "stretches the timers of idle clients, for a small machine"),
+    ],
     "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
 }
 

@@ -11,15 +11,19 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import resource
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from replidict import ReplicatedDict
+from replidict.remote import network_link
+from replidict.runtime import gil_monitor, logging_thread, pauses, watchdog
 from tests.chaos.account import Account
 from tests.chaos.connected import Program
 from tests.support.internals import copy_of
@@ -27,17 +31,28 @@ from tests.support.processes import leader, processes, start_all
 
 TIMEOUT = 300.0
 
+IDLE_TIMERS = [
+    (network_link, "PING_INTERVAL"),
+    (network_link, "FAILOVER_AFTER"),
+    (logging_thread, "SLEEP"),
+    (gil_monitor, "SAMPLE_EVERY"),
+    (pauses, "SLEEP"),
+    (watchdog, "INTERVAL"),
+]
+"""What `slowdown` stretches in the clients. Otherwise, 1,500 idle clients alone keep two cores busy."""
 
-def run(root: Path, *, clients: int, each: int, rounds: int) -> dict[str, Any]:
+
+def run(root: Path, *, clients: int, each: int, rounds: int, slowdown: int = 1) -> dict[str, Any]:
     """Run the chaos test and return its summary."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 4096), most))
     account, totals = Account(), []
-    with processes(root) as nodes, ExitStack() as stack:
+    with processes(root, options={"election_timeout": 3.0}) as nodes, ExitStack() as stack:
         addresses = ",".join(node.address for node in nodes)
         programs = []
         for first in range(0, clients, each):
-            programs.append(Program(sys.executable, "-m", __name__, addresses, str(min(each, clients - first))))
+            count = min(each, clients - first)
+            programs.append(Program(sys.executable, "-m", __name__, addresses, str(count), str(slowdown)))
             stack.enter_context(programs[-1].process)
             stack.callback(programs[-1].process.kill)
 
@@ -79,10 +94,15 @@ def run(root: Path, *, clients: int, each: int, rounds: int) -> dict[str, Any]:
     return account.summary({"seconds": round(account.elapsed, 1), **figures})
 
 
-def _be_clients(addresses: str, count: int) -> None:
+def _be_clients(addresses: str, count: int, slowdown: int) -> None:
     logging.disable()
+    os.nice(10)  # clients normally have machines of their own; here, their thousands of threads would starve the nodes
+    sys.setswitchinterval(10.0)  # otherwise hundreds of threads wake up every 5 ms while they wait for the GIL
+    for module, name in IDLE_TIMERS:
+        setattr(module, name, getattr(module, name) * slowdown)
+    connect = partial(ReplicatedDict.connect, addresses, timeout=TIMEOUT)
     with ThreadPoolExecutor(count) as pool, ExitStack() as stack:
-        dicts = [stack.enter_context(ReplicatedDict.connect(addresses, timeout=TIMEOUT)) for _ in range(count)]
+        dicts = [stack.enter_context(connect()) for _ in range(count)]
         print(json.dumps([d.status().address for d in dicts]), flush=True)
         while sys.stdin.readline() == "write\n":
             print(json.dumps(list(pool.map(lambda d: d.increment("n"), dicts))), flush=True)
@@ -90,4 +110,4 @@ def _be_clients(addresses: str, count: int) -> None:
 
 
 if __name__ == "__main__":
-    _be_clients(sys.argv[1], int(sys.argv[2]))
+    _be_clients(sys.argv[1], *map(int, sys.argv[2:]))
