@@ -124,8 +124,9 @@ class NodeLink(ABC):
         """This copy includes every write that was acknowledged before this time."""
 
     def route(self) -> object:
-        """Return a value that identifies the current route to the leader, or None if there is no route (rule 1)."""
-        return None if self._route is None else (self._connections, self._route)
+        """Return a value that identifies the current route to the leader, or None if there is no route (rule 1).
+        There is none before the first state, whose arrival would make this process open its session a second time."""
+        return None if self._route is None or not self.copy.has_state else (self._connections, self._route)
 
     def has_room(self, size: int) -> bool:
         """Whether the cluster can store `size` more bytes of values, according to the node's last report. Other

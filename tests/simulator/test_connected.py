@@ -276,6 +276,17 @@ def test_processes_spread_over_the_members():
         assert len(moved) == 2 and lost.address not in moved and min(moved.values()) >= moved.total() / 4
 
 
+def test_a_write_before_the_first_state_opens_one_session():
+    """A second one would never be closed."""
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        process = ConnectedProcess(listeners, "client", [first.address])
+        process.copy.proposals.submit(write := Write(cmd.Put(encode_key("k"), encode("v")), 100, lambda: None))
+        until(cluster, lambda: write.answered, "it is answered")
+        wait(cluster, 1.0)
+        assert len(first.node.machine.sessions) == 1
+
+
 def test_a_name_stands_for_all_its_machines():
     """Machines that are switched off cost a moment each, as they do in a list."""
     with started(nodes=5) as (cluster, listeners):
