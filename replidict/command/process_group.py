@@ -13,7 +13,6 @@ Rules:
 
 from __future__ import annotations
 
-import inspect
 import os
 import select
 import shutil
@@ -202,13 +201,13 @@ def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:
     """Start the watchdog with all inheritable descriptors, and hand its ends of the pipes over to it.
 
     Its command line names neither the package nor a virtual environment, so that `pkill -f replidict` misses it."""
-    program = "import os; exec(os.environ['WATCHDOG'])"
+    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import watchdog; watchdog.run()"
     try:
         for pipe in pipes:
             os.set_inheritable(pipe, True)
         return subprocess.Popen(
-            [os.path.realpath(sys.executable), "-I", "-S", "-c", program, *map(str, pipes)],
-            env=os.environ | {"WATCHDOG": inspect.getsource(watchdog)},
+            [os.path.realpath(sys.executable), "-IBS", "-c", program, *map(str, pipes)],
+            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(watchdog.__file__))},
             close_fds=False,
             process_group=0,
         )

@@ -1,7 +1,7 @@
 """The watchdog of `replidict lock`: the parent process of the command. It kills the command with all its descendants
 when `replidict` dies or asks for that, or when a deadline passes. Not available on Windows.
 
-The source of this module runs in an interpreter of its own, so it may import only the standard library.
+An interpreter of its own imports this module without the package, so it may import only the standard library.
 
 Rules:
 
@@ -216,5 +216,6 @@ def main(orders: int, reports: int) -> None:
                 os.waitpid(pid, 0)
 
 
-if __name__ == "__main__":
+def run() -> None:
+    """Run the watchdog with the pipes that the command line names."""
     main(*map(int, sys.argv[1:]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import py_compile
 import random
 import select
 import signal
@@ -349,3 +350,16 @@ def test_commands_never_overlap(tmp_path, start):
     tokens = [token for token, *_ in runs()]
     assert "overlap" not in tokens
     assert len(tokens) >= 4 and list(map(int, tokens)) == sorted(set(map(int, tokens)))
+
+
+def test_the_watchdog_needs_no_source(tmp_path):
+    """The watchdog also starts from an installation that has only bytecode."""
+    from replidict.command import watchdog
+
+    compiled = py_compile.compile(watchdog.__file__, str(tmp_path / "watchdog.pyc"))
+    program = (
+        "from replidict.command import process_group, watchdog\n"
+        f"watchdog.__file__ = {compiled!r}; watchdog.__loader__ = watchdog.__spec__ = None\n"
+        "process_group.ProcessGroup().close()"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
