@@ -14,6 +14,7 @@ import pytest
 
 from replidict import DecodingError, ReplicatedDict
 from replidict.node import feature_level
+from replidict.runtime.threads import clock
 from replidict.storage import database, directory, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
@@ -99,7 +100,8 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.
 def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
     """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
-        assert 10**9 - 600 < d.ttl("expiring") <= 10**9 + 1
+        # If the files were made since this machine booted, the time for which they lay unused counts.
+        assert 10**9 - 600 - clock() < d.ttl("expiring") <= 10**9 + 1
         jobs = d.queue("jobs/")
         taken = [jobs.get(timeout=30) for _ in range(3)]
         assert [(job.value, job.attempts) for job in taken] == [("urgent", 1), ("tried", 2), ("plain", 1)]
