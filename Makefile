@@ -25,14 +25,14 @@ test: $(READY)
 	$(MAKE) --jobs=3 --output-sync=target lint test-real test-simulated
 
 test-real: bytecode
-	$(PYTEST) --numprocesses=4 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
+	$(PYTEST) --numprocesses=3 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
 test-slow: bytecode
 	$(PYTEST) --numprocesses=4 --dist=loadfile -m slow
 
 # Only the files that have such tests, because importing all the others takes long.
 test-simulated: bytecode
-	nice -n 19 $(PYTEST) -m simulated $$(grep -rl --include='test_*.py' mark.simulated tests)
+	$(PYTEST) -m simulated $$(grep -rl --include='test_*.py' mark.simulated tests)
 
 # The tests start hundreds of interpreters. With PYTHONDONTWRITEBYTECODE, each of them would compile the package.
 bytecode: $(READY)
