@@ -86,6 +86,9 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
             known = set(old)
         else:
             known = set(stored)
+            if isinstance(old, Mapping) and isinstance(new, Mapping):  # 7 and "7" may be the same key
+                was, now = _stored_keys(old, stored), _stored_keys(new, data)
+                steps = [(was[key], now[key]) for key in now if key in was]
         for name in [name for name in stored if name not in known and name not in data]:
             yield Unknown(kind, name, stored[name], data)
     elif names is not None:
@@ -97,6 +100,12 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     for before, after in [(step, step) for step in news] if steps is None else steps:
         if after in news and (before in stored if isinstance(stored, dict) else before < len(stored)):
             yield from unknown_fields(olds.get(before, UNREADABLE), stored[before], news[after], data[after])
+
+
+def _stored_keys(value: Mapping[Any, Any], data: dict[Any, Any]) -> dict[Any, Any]:
+    """Return the key in the plain data for each key of a mapping."""
+    were_converted = len(value) == len(data) and value.keys() != data.keys()
+    return dict(zip(value, data if were_converted else value, strict=True))
 
 
 def _by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
@@ -151,11 +160,12 @@ def _only(names: set[Any], data: Any) -> Any:
     return type(data)(_only(names, item) for item in data) if type(data) in _NESTED else data
 
 
-def _in_common(one: Any, other: Any) -> int:
+def _in_common(one: Any, other: Any) -> float:
+    """Return the number of equal fields or items. A nested one that is partly equal counts half."""
     if type(one) is not type(other) or type(one) not in _NESTED:
         return 0
     pairs = ((one[key], other[key]) for key in one if key in other) if type(one) is dict else zip(one, other)  # noqa: B905 -- the lengths may differ
-    return sum(left == right for left, right in pairs)
+    return sum(left == right or bool(_in_common(left, right)) / 2 for left, right in pairs)
 
 
 # -- renamed and added fields -----------------------------------------------------------------------------------------

@@ -131,6 +131,8 @@ A, B = line("a", color="red"), line("b", color="blue")
         (frozenset[Line], [A, B], frozenset({Line("b")}), [B]),
         (dict[str, Line], {"x": A, "y": B}, {"y": Line("b", 2)}, {"y": B | {"count": 2}}),
         (dict[int, Line], {1: A, 2: B}, {2: Line("b")}, {2: B}),
+        (dict[int, Line], {"1": A, "2": B}, {2: Line("b"), 3: Line("c")}, {2: B, 3: line("c")}),
+        (list[list[Line]], [[A]], [[Line("c", 3)], [Line("a", 2)]], [[line("c", 3)], [A | {"count": 2}]]),
         (Parcel, {"Content": A}, Parcel(Content=Line("a", 2)), {"content": A | {"count": 2}}),
         (Line | None, A, None, None),
         (Card | Cash, {"kind": "card", "number": 1}, Cash(), {"kind": "cash"}),
