@@ -535,7 +535,7 @@ class KeyMap:
 
     def keys_under(self, prefix: str) -> list[Hashable]:
         """Return the str keys with this prefix, in insertion order. Only the thread that changes the map may ask."""
-        if (found := self._few_under(prefix)) is not None:
+        if (found := self.few_under(prefix)) is not None:
             return found
         behind = prefix_end(prefix)
         if behind is None:
@@ -562,7 +562,7 @@ class KeyMap:
         self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
         self._events = []
 
-    def _few_under(self, prefix: str) -> list[Hashable] | None:
+    def few_under(self, prefix: str) -> list[Hashable] | None:
         """Return the keys with this prefix in insertion order, or None if a full scan would be faster."""
         index, most = self.key_index, len(self.items) // INDEX_COST
         if index is None or not index.filled or index.queued > most:

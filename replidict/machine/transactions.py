@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
 from operator import attrgetter
@@ -15,6 +16,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode
 from replidict.machine.decoding import read_leaf
 from replidict.machine.equality import canonical_key, canonical_keys
+from replidict.machine.key_index import prefix_end
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.queue_operations import EntryWrite, add_entries, adds_key, check_entries
@@ -114,10 +116,33 @@ def summary(items: Collection[Item]) -> tuple[int, int]:
     return len(items), max(map(attrgetter("revision"), items), default=0)
 
 
+def summaries(items: Mapping[Hashable, Item], prefixes: Collection[str]) -> list[tuple[int, int]]:
+    """Return the `summary` of each prefix, with only one pass over the keys."""
+    shortest = min(map(len, prefixes))
+    heads = {prefix[:shortest] for prefix in prefixes}
+    texts, found = sorted(key for key in items if type(key) is str and key[:shortest] in heads), []
+    for prefix in prefixes:
+        end = None if (behind := prefix_end(prefix)) is None else bisect_left(texts, behind)
+        found.append(summary([items[key] for key in texts[bisect_left(texts, prefix) : end]]))
+    return found
+
+
+def _summaries_in(keys: KeyMap, prefixes: list[str]) -> list[tuple[int, int]]:
+    """Like `summaries`, but faster for a single prefix, or if the sorted index can be used."""
+    found = []
+    for prefix in prefixes:
+        under = keys.keys_under(prefix) if len(prefixes) == 1 else keys.few_under(prefix)
+        if under is None:
+            return summaries(keys.items, prefixes)
+        found.append(summary([keys.items[key] for key in under]))
+    return found
+
+
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
     """Like `transact`, but first check the prefixes that the transaction has read."""
-    for prefix, count, newest in op.prefixes if keys.revision != op.read_at else ():
-        if summary([keys.items[key] for key in keys.keys_under(prefix)]) != (count, newest):
+    if keys.revision != op.read_at:
+        prefixes, seen = [each[0] for each in op.prefixes], [each[1:] for each in op.prefixes]
+        if _summaries_in(keys, prefixes) != seen:
             return conflicts(op, keys.items, keys.revision) or []
     return transact(keys, op)
 

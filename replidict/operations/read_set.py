@@ -8,7 +8,7 @@ from typing import Any
 from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
 from replidict.machine.commands import TransactUnder
 from replidict.machine.outcomes import Item
-from replidict.machine.transactions import summary
+from replidict.machine.transactions import summaries, summary
 from replidict.operations.keyspace import Keyspace, in_insertion_order
 
 
@@ -67,7 +67,8 @@ class ReadSet:
         machine = self._machine
         if type(key) is str:
             item = machine.find(key)
-            if item is not None and item.revision <= self.revision and self._compare() is None:
+            # Comparing only makes a doomed body end sooner. After a scan, it costs too much to do for each key.
+            if item is not None and item.revision <= self.revision and (self.prefixes or self._compare() is None):
                 self._seen[key] = item  # it belongs to the same state as all earlier reads
                 return item
         encoded = self.found(key)
@@ -213,11 +214,7 @@ class ReadSet:
                 break
         else:
             revision, readable, copy = machine.settled, machine.readable, machine.copy()
-            keys = self._changed_keys(copy.get)
-            found = [
-                summary([item for key, item in copy.items() if type(key) is str and key.startswith(prefix)])
-                for prefix in self.prefixes
-            ]
+            keys, found = self._changed_keys(copy.get), summaries(copy, self.prefixes)
         if keys or found != [*self.prefixes.values()]:
             return keys
         self.revision, self._readable = revision, readable

@@ -1,13 +1,16 @@
 """A transaction that reads a prefix depends on the keys under it, and on no others."""
 
+import random
 import threading
 from itertools import count
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from replidict import TransactionConflict
 from replidict.machine.commands import TransactUnder
+from replidict.machine.transactions import summaries, summary
 from replidict.operations.read_set import ReadSet
 
 READS = {
@@ -69,6 +72,35 @@ def test_a_body_never_sees_two_states(d, read):
         d.update({"a/3": 1, "b/1": 1})
         seen.append(read(t))
     assert not seen
+
+
+def test_old_keys_are_read_without_checking_the_prefix_again(d):
+    fill(d)
+    with d.transaction() as t:
+        t.scan("a/")
+        d["c"] = 1
+        with mock.patch.object(ReadSet, "_changed_keys", side_effect=AssertionError):
+            assert t["b/1"] == 0
+
+
+def test_all_prefixes_are_summarized_in_one_pass_over_the_keys():
+    class Counting(dict):
+        passes = 0
+
+        def __iter__(self):
+            self.passes += 1
+            return super().__iter__()
+
+    rng = random.Random(0)
+
+    def texts(number, shortest):
+        return ["".join(rng.choices("ab\U0010ffff", k=rng.randint(shortest, 4))) for _ in range(number)]
+
+    for _ in range(200):
+        items = {key: SimpleNamespace(revision=rng.randrange(99)) for key in [5, *texts(10, 0)]}
+        prefixes, counting = texts(4, 1), Counting(items)
+        under = [[items[key] for key in items if key != 5 and key.startswith(prefix)] for prefix in prefixes]
+        assert summaries(counting, prefixes) == [*map(summary, under)] and counting.passes == 1
 
 
 def test_below_its_level_a_scan_depends_on_the_whole_dict(d):
