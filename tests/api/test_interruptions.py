@@ -259,6 +259,7 @@ def test_a_handler_may_interrupt_the_start_of_a_thread(tmp_path: Path) -> None:
     program = """
 import sys, threading
 from replidict import ReplicatedDict, StorageError
+from replidict.api.internals import core_of
 from replidict.client import Client
 from replidict.protocol import client_messages as msg
 from replidict.security import security_for
@@ -280,7 +281,7 @@ asking.start()
 asked.wait()
 with threading._active_limbo_lock:
     d.set("b", 1)
-    copy_of(d).call(fail).exception()
+    core_of(d).copy.call(fail).exception()
     d.close()
 told.wait()
 print("closed")
@@ -314,7 +315,8 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
         raise SystemExit
 
     own = logging_thread.Logger("replidict.test")
-    with handled_by(leave), ReplicatedDict[str, int](tmp_path) as d:
+    # Opening logs in the caller's thread, so the handler is added afterwards.
+    with ReplicatedDict[str, int](tmp_path) as d, handled_by(leave), d:
         for text in ("one", "two"):
             copy_of(d).call(partial(own.error, text)).result(TIMEOUT)
         wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
@@ -330,8 +332,8 @@ def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.
         handled.append(record.getMessage())
 
     own = logging_thread.Logger("replidict.test")
-    with handled_by(hang):
-        with ReplicatedDict[str, int](tmp_path) as d:
+    with ReplicatedDict[str, int](tmp_path) as d, handled_by(hang):
+        with d:
             for number in range(10):
                 copy_of(d).call(partial(own.error, str(number))).result(TIMEOUT)
         let_go.set()
