@@ -164,21 +164,23 @@ def without_leader(noted: Journals) -> Leaderless:
 def checked(chaos: ChaosTest, disturbances: Disturbances, late_allowed: bool) -> dict[str, Any]:
     """Add all violations to the chaos test, and return the figures for the summary."""
     noted = chaos.noted
+    leases = [
+        Granted(call.what["key"], call.what["ttl"], call.call, disturbances.deaths.get(call.pid))
+        for call in noted.acknowledged("lease")
+    ]
+    # A restarted node ends the leases of its previous process, so their keys are deleted before they expire.
+    orphans = {each.key for each in leases if each.died is not None}
     gone: dict[str, float] = {}
     gone_at: dict[str, int] = {}
     for note in noted.notes_of("change"):
         revision, _, events = note.what["change"]
-        for key in [key for kind, key, *_ in events if kind == "expire"]:
+        for key in [key for kind, key, *_ in events if kind == "expire" or (kind == "delete" and key in orphans)]:
             gone.setdefault(key, note.at)
             gone_at[key] = revision
     stored = [
         Stored(call.what["key"], call.what["ttl"], call.call, call.ret if call.ok else None)
         for call in noted.of("store")
         if not call.surely_not
-    ]
-    leases = [
-        Granted(call.what["key"], call.what["ttl"], call.call, disturbances.deaths.get(call.pid))
-        for call in noted.acknowledged("lease")
     ]
     lost = [note.what["key"] for note in noted.notes_of("lost")]
     looked_until = max((note.at for note in noted.notes_of("read")), default=0.0)
