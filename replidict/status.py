@@ -181,6 +181,17 @@ class Status:
     """None if the cluster has the feature level of this release. During an upgrade, this text says which member or
     program holds the level back, and what to do about it."""
 
+    failure_tolerance: int = 0
+    """How many more voters can be lost right now without stopping writes: 1 with three healthy voters, and 2 with five.
+    Check it before you stop a voter. A voter doesn't count while it is unreachable, catching up or out of disk space,
+    and a standby counts only once it votes. It is 0 while this node has no leader, and in a program that uses a node of
+    release 0.4.0."""
+
+    other_cluster: tuple[str, ...] = ()
+    """Normally empty. If `discover` has recently led to a second cluster, these are the addresses at which it was
+    found. The two clusters share no data, and an operator has to stop one of them. A node that is not a member yet
+    lists the addresses of both."""
+
 
 @dataclass(frozen=True)
 class LockInfo:

@@ -39,6 +39,10 @@ from replidict.machine.codec import encode, encode_key
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.security import named_among
+from replidict.status import Status
+
+TOLERANCE_LEVEL = 5
+"""A node whose release has a lower level doesn't report `Status.failure_tolerance`."""
 
 # -- status -----------------------------------------------------------------------------------------------------------
 #
@@ -58,6 +62,7 @@ def status(client: Client, as_json: bool) -> None:
     print_fields([
         ("node", f"{found.address} ({found.node_id})"),
         ("cluster", found.cluster_id or f"none yet: waiting for {found.waiting_for}"),
+        *([("", _other_cluster(found))] if found.other_cluster else []),
         ("role", found.role),
         *([("read-only", found.read_only)] if found.read_only else []),
         ("leader", found.leader),
@@ -66,6 +71,7 @@ def status(client: Client, as_json: bool) -> None:
         ("applied", f"up to log entry {found.applied_index}"),
         ("content", f"{found.keys} keys, revision {found.revision}"),
         ("others", ", ".join(connected) or None),
+        *([("tolerates", _failures(found.failure_tolerance))] if client.level >= TOLERANCE_LEVEL else []),
         *([("voter count", found.voter_count)] if found.voter_count else []),
         *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
         ("features", f"level {found.feature_level}"),
@@ -79,6 +85,14 @@ def status(client: Client, as_json: bool) -> None:
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("certificate", f"expires on {timestamp(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip
+
+
+def _failures(count: int) -> str:
+    return f"{count or 'no'} failure{'s' if count > 1 else ''}"
+
+
+def _other_cluster(found: Status) -> str:
+    return f"a second cluster was found at {printable(', '.join(found.other_cluster))}: see the log of {found.address}"
 
 
 def _room(count: int) -> str:
@@ -96,15 +110,21 @@ def _room(count: int) -> str:
 def members(client: Client, as_json: bool) -> None:
     """List the members and their progress.
 
-    Links that are down, and the leader's automatic changes, are listed below the table.
+    Below the table is the failure tolerance: how many more voters can be lost without stopping writes. It is
+    followed by links that are down, a second cluster if one was found, and the leader's automatic changes.
     """
     node = client.request(msg.GetStatusRequest).status
     if node.waiting_for is not None:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     found, changes = client.request(msg.GetMembersRequest).members, node.member_changes
+    knows_tolerance = client.level >= TOLERANCE_LEVEL
     if as_json:
-        automatic = {"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}
-        print_json({"members": [dataclasses.asdict(member) for member in found], **automatic})
+        print_json({
+            "members": [dataclasses.asdict(member) for member in found],
+            **({"failure_tolerance": node.failure_tolerance} if knows_tolerance else {}),
+            **({"other_cluster": node.other_cluster} if node.other_cluster else {}),
+            **({"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}),
+        })  # fmt: skip
         return
     rows = [
         (
@@ -118,10 +138,14 @@ def members(client: Client, as_json: bool) -> None:
         for member in found
     ]
     print_table(["member", "vote", "leads", "on disk up to", "last heard", "release"], rows)
+    if knows_tolerance:
+        click.echo(f"failure tolerance: {node.failure_tolerance}")
     for member in found:
         for other in member.disconnected:
             if member.address < other:
                 click.echo(f"no connection between {member.address} and {other}")
+    if node.other_cluster:
+        click.echo(_other_cluster(node))
     for change in changes:
         click.echo(f"{timestamp(change.at)}  {printable(change.reason)}")
 

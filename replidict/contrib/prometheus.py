@@ -31,6 +31,7 @@ GAUGES = {
     "watchers": "Open watches",
     "digest_index": "Last log entry for which this node's digest was computed",
     "differing": "Members whose state is known to differ from this node's",
+    "failure_tolerance": "How many more voters can be lost right now without stopping writes",
 }
 COUNTERS = {
     "scrub_passes": "How often this node read its whole file in the background",
@@ -79,6 +80,7 @@ class Collector(registry.Collector):
             ("has_leader", "Whether this node knows a leader", status.leader is not None),
             ("read_only", "Whether this node has lost its files, and refuses writes", status.read_only is not None),
             ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
+            ("other_cluster", "Whether this node has noticed a second cluster", bool(status.other_cluster)),
             ("peers", "Other members", len(status.peers)),
             ("peers_connected", "Other members it is connected to", len(status.connected)),
         ):

@@ -217,9 +217,8 @@ class DictCopy(ABC):
         if (stuck := self.stuck) is not None:
             # The others have probably elected another leader by now.
             role = "follower" if status.role in ("leader", "candidate") else status.role
-            status = replace(
-                status, role=role, is_leader=False, leader=None, stuck_on=stuck.on, stuck_seconds=stuck.seconds
-            )
+            status = replace(status, role=role, is_leader=False, leader=None, failure_tolerance=0)
+            status = replace(status, stuck_on=stuck.on, stuck_seconds=stuck.seconds)
         return status
 
     def fail_calls(self, failure: ReplidictError) -> None:

@@ -387,7 +387,8 @@ class Endpoints:
         """GET /members."""
         parameters_of(request, set())
         members = await self._asking.run(self._dict.members, MEMBERS_WITHIN)
-        return JSONResponse({"members": [dataclasses.asdict(member) for member in members]})
+        listed, tolerance = [dataclasses.asdict(member) for member in members], self._dict.status().failure_tolerance
+        return JSONResponse({"members": listed, "failure_tolerance": tolerance})
 
     async def locks(self, request: Request) -> Response:
         """GET /locks."""

@@ -102,6 +102,9 @@ class RaftNode(DictCopy, EngineListener):
         self._calls_seen = 0
         self.on_enter: Callable[[str], None] = lambda cluster_id: None
         """Called when the node becomes a member, before it connects to the others."""
+        self.other_cluster: dict[str, float] = {}
+        """The addresses at which `discover=` has found a second cluster, each with the time until which it is reported.
+        Other threads read this dict, so it is replaced, never changed."""
         self.newcomer: Newcomer | None = None
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
         if store.promises is not None:
@@ -406,7 +409,7 @@ class RaftNode(DictCopy, EngineListener):
             role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
         peers = sorted(engine.peers.values(), key=lambda peer: peer.address)
         digest_index, digest = self.machine.digested
-        scrubbed = self.scrubber.ended
+        scrubbed, now = self.scrubber.ended, engine.clock()
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.identity.node_id,
@@ -435,7 +438,7 @@ class RaftNode(DictCopy, EngineListener):
             differing=len(engine.digest_comparison.differing),
             scrub_passes=self.scrubber.passes,
             scrub_bytes=self.scrubber.bytes,
-            scrub_age=None if scrubbed is None else engine.clock() - scrubbed,
+            scrub_age=None if scrubbed is None else now - scrubbed,
             room_bytes=store.room,
             entries_deleted=store.log.deleted_entries,
             entries_resent=engine.replication.entries_resent,
@@ -448,5 +451,7 @@ class RaftNode(DictCopy, EngineListener):
             standbys=tuple(sorted(members.standbys)),
             member_changes=members.changes,
             waiting_for=None if newcomer is None else newcomer.waiting_for,
+            failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
+            other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),
         )
         return self._with_faults(status)

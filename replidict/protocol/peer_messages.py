@@ -108,6 +108,8 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     """The majority's digest. Set only if the receiver has reported a different one (see `raft.digest_comparison`)."""
     disk_full: bool = False
     """Whether the cluster has no room for more values (see `RaftState.has_room`)."""
+    failure_tolerance: Number | None = None
+    """How many more voters can be lost (see `raft.failure_tolerance`). Not sent by release 0.4.0."""
 
     def __post_init__(self) -> None:
         """Refuse entries that can't come from a leader's log. Indexes must be consecutive, and terms must neither

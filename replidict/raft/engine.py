@@ -37,6 +37,7 @@ from replidict.raft.autopilot import Autopilot, NodeIdAt
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, LeaderDeath, Superseded
+from replidict.raft.failure_tolerance import FailureTolerance
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
@@ -109,6 +110,7 @@ class Engine(SyncObj):
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, listener.gil_wait)
         self.links = Links(state, outbox)
+        self.failure_tolerance = FailureTolerance(state, self.links)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
             state, outbox, log, self.replication, self.transfer, self.digest_comparison, self.links,
@@ -171,6 +173,7 @@ class Engine(SyncObj):
         self.transfer.tick()
         self.reconfiguration.tick()
         self.autopilot.tick()
+        self.failure_tolerance.tick()
         self.listener.before_sending()
         self.read_index.tick()
         self.digest_comparison.tick()

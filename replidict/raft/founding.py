@@ -88,8 +88,8 @@ class Newcomer:
         self._rounds = self._joins = 0
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
-        self.in_conflict = False
-        """Whether the node has found more than one cluster."""
+        self.in_conflict: list[str] = []
+        """If the node has found more than one cluster, the addresses of their members."""
 
     # -- answering ----------------------------------------------------------------------------------------------------
 
@@ -131,7 +131,7 @@ class Newcomer:
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
         self._release(withdrawn)
         self._note_clusters(answers)
-        self.in_conflict = len(set(self._clusters.values())) > 1
+        self.in_conflict = list(self._clusters) if len(set(self._clusters.values())) > 1 else []
         if self.in_conflict:
             self.waiting_for = f"an operator, because {two_clusters(self._clusters)}. This node joins neither"
         elif (founded := self._founded(reports)) is not None:

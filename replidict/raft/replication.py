@@ -184,6 +184,7 @@ class Replication:
             digest_comparison.question(peer) if latest and (told is None or told.index < latest.index) else None,
             digest_comparison.verdict(peer) if digest_comparison.differing else None,
             self._disk_full,
+            state.failure_tolerance,
         )
         if not self._outbox.send(peer, message):
             return False
@@ -289,7 +290,7 @@ class Follower:
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
         state.listener.on_leader_time(message.clock)
-        state.refuses_values = message.disk_full
+        state.refuses_values, state.failure_tolerance = message.disk_full, message.failure_tolerance
         full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
             self._digest_comparison.on_leader_digests(peer.address, message.digest, message.agreed)

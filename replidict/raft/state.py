@@ -327,6 +327,8 @@ class RaftState:
         """How well this node could lead. Written by `Handover`."""
         self.refuses_values = False
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
+        self.failure_tolerance: int | None = None
+        """How many more voters can be lost, as the leader has counted. Written by `FailureTolerance` and `Follower`."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Log a message, at most once per minute for each subject."""

@@ -120,7 +120,7 @@ class RemoteCopy(DictCopy):
         reported, machine = self.link.known_status, self.machine
         changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
         if not self.link.accepted or self.failure is not None:
-            changed |= {"is_leader": False, "leader": None, "connected": ()}
+            changed |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
         if self.failure is not None:
             changed["role"] = "stopped"
         if self.is_readable:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -42,6 +42,7 @@ logger = Logger(__name__)
 
 BACKOFF = 0.1, 1.0  # the initial and the maximum pause between the rounds of a newcomer, in seconds
 MEMBER_INTERVAL = 5.0  # the pause between the rounds of a member, in seconds
+REPORTED_FOR = 30.0  # how long the status names a second cluster after it was last found, in seconds
 LOOKUP_TIMEOUT = 5.0  # after this many seconds, a round goes on without the lookup
 STOP_POLL = 0.05  # how often a wait checks whether the node has stopped, in seconds
 REPEAT_AFTER = 60.0  # how often an unchanged reason for waiting is logged, in seconds
@@ -148,6 +149,7 @@ class Discovery(HelperThread):
         except BaseException:
             self._node.call(steps.close)  # withdraws a proposal
             raise
+        self._node.call(partial(_note_other_cluster, self._node, newcomer.in_conflict, list(self._node.other_cluster)))
 
     def _report_of(self, founding: Founding | None, client: Client) -> NodeReport:
         if client.cluster_id:  # the handshake says enough, and a member may have a release without `DiscoverRequest`
@@ -183,6 +185,8 @@ class Discovery(HelperThread):
         self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
         if others := {address: each.id for address, each in found.items() if each.stays}:
             self._log_throttle.log("clusters", clock(), two_clusters({self._address: own, **others}), logging.ERROR)
+        if others or self._node.other_cluster:
+            self._node.call(partial(_note_other_cluster, self._node, others, addresses))
 
     def _greet(self, client: Client) -> _OtherCluster | None:
         """Let a node of another cluster know of this one. From a node of this cluster, learn the current members: all
@@ -215,6 +219,14 @@ def _is_other(cluster_id: str, node: RaftNode) -> bool:
     return cluster_id not in ("", node.store.identity.cluster_id, *old_clusters(node.store.recovered))
 
 
+def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[str] = ()) -> None:
+    """Have the status name the addresses in `found`, and no other address that was `asked`. Only the node's thread may
+    call this."""
+    now, settled = node.clock(), set(asked)
+    kept = {address: until for address, until in node.other_cluster.items() if now < until and address not in settled}
+    node.other_cluster = kept | dict.fromkeys(found, now + REPORTED_FOR)
+
+
 def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
     """Answer the request of another node's `Discovery`. Only the node's thread may call this."""
     if node.newcomer is not None:
@@ -225,4 +237,5 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
     if _is_other(request.cluster_id, node):
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
         node.engine.state.warn("clusters", two_clusters(clusters), logging.ERROR)
+        _note_other_cluster(node, [printable(request.address)])
     return DiscoverAnswer(request.id, NodeReport(me.node_id, me.address, me.cluster_id), node.engine.members_are())

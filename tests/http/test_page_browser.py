@@ -127,6 +127,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             browser.shows("#members tbody tr", "this node")
             assert named_leader(rows) == [addresses[leader]]
             assert browser.text("#state") == "live"
+            browser.shows("#voter-count", "failure tolerance 1")
 
             nodes[leader].end(signal.SIGKILL)
             seen: list[str] = []
@@ -148,6 +149,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             browser.shows("#elections li", elected)
             notice = f"no connection to {addresses[leader]}. Writes continue as long as 2 of the 3 voters"
             browser.shows("#notice", notice)
+            browser.shows("#voter-count", "failure tolerance 0")
             assert browser.driver.execute_script("return window.sameDocument") is True
             assert browser.hosts() == {urls[shown].removeprefix("http://")}
             held.release()

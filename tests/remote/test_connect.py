@@ -144,6 +144,15 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
                 d.backup(tmp_path / "backup")
 
 
+def test_a_process_reports_the_failure_tolerance(tmp_path):
+    """It has the figure of its node, and 0 without one."""
+    with cluster(tmp_path) as nodes, connect([nodes[0].status().address], **credentials()) as d:
+        wait_until(lambda: d.status().failure_tolerance == 1, "one voter can be lost")
+        for node in nodes:
+            node.close()
+        wait_until(lambda: d.status().failure_tolerance == 0, "none can be lost")
+
+
 def test_a_process_removes_its_own_node(tmp_path):
     with cluster(tmp_path, options=QUICK, timeout=LONG) as nodes:
         address = next(node for node in nodes if node is not leader_of(nodes)).status().address

@@ -19,6 +19,7 @@ import pytest
 import replidict.aio
 from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError
 from replidict.contrib.opened import argument_of
+from replidict.contrib.prometheus import Collector
 from replidict.server import discover_source, discovery
 from replidict.transport import sockets
 from replidict.version import LEVEL
@@ -253,8 +254,13 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
     waits_for(new := start(third, listed, voter_count=1), first, second, "joins neither")
     wait_until(lambda: complaining() == {first, second, third}, "all log an error")
     assert [(d["key"], len(d.members())) for d in nodes] == [(0, 1), (1, 1)]
+    expected = [(second,), (first,), tuple(sorted([first, second]))]
+    wait_until(lambda: [d.status().other_cluster for d in (*nodes, new)] == expected, "all report the other cluster")
+    assert f"a second cluster was found at {second}" in run("members", "--node", first).stdout
+    assert {each.name: each for each in Collector(nodes[1]).collect()}["replidict_other_cluster"].samples[0].value == 1
     nodes[1].close()  # as the error advises; its address stays in the list
     one_cluster([nodes[0], new])
+    wait_until(lambda: nodes[0].status().other_cluster == new.status().other_cluster == (), "nobody reports it")
 
 
 def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_cluster(start, tmp_path, caplog):

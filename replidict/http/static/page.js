@@ -52,6 +52,10 @@ function noticeOf({status, members}) {
   if (status.read_only) return [status.read_only, "bad"];
   if (status.stuck_on) return [`This node is stuck on its ${status.stuck_on}. See its log for the reason.`, "bad"];
   if (status.waiting_for) return [`This node is not a member yet. It is waiting for ${status.waiting_for}.`, "bad"];
+  if (status.other_cluster.length) {
+    const found = `There is a second cluster at ${listed.format(status.other_cluster)}`;
+    return [`${found}. The two share no data. See the log of this node for what to do.`, "bad"];
+  }
   if (all > 1 && reached === 1) {
     const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
     return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];
@@ -130,7 +134,8 @@ function members({status, members: known}) {
     ];
   });
   fillTable(byId("members"), rows);
-  setText(byId("voter-count"), status.voter_count ? `the leader keeps ${plural(status.voter_count, "voter")}` : "");
+  const kept = status.voter_count ? [`the leader keeps ${plural(status.voter_count, "voter")}`] : [];
+  setText(byId("voter-count"), [...kept, `failure tolerance ${status.failure_tolerance}`].join(" · "));
 }
 
 // Show what the leader has changed by itself, newest first.

@@ -1,0 +1,74 @@
+"""Works out how many more voters the cluster can lose right now. This is only reported: Raft doesn't use it.
+
+Rules:
+
+1. Only the leader knows how far each voter is, so it counts, and sends the result with every `AppendEntries`. A node
+   that has no connection to a leader reports 0.
+2. A voter counts only if it could help to commit the next write: it is connected, answers, keeps up with the log, and
+   has room on its disk.
+3. The leader may be among the voters that are lost. So one of the rest must be connected to a majority.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from math import inf
+
+from replidict.raft.links import Links
+from replidict.raft.state import Peer, RaftState
+
+
+class FailureTolerance:
+    """What one node knows about the failures that its cluster would survive."""
+
+    def __init__(self, state: RaftState, links: Links) -> None:
+        self._state, self._links = state, links
+        # A voter keeps up if it has the entries up to `_required`. That was the commit index between one and two
+        # election timeouts ago, or when this node became the leader.
+        self._required = self._required_next = self._term = 0
+        self._noted_at = self._counted_at = -inf
+        self._has_room = True
+
+    def tick(self) -> None:
+        """Leader: count again, a few times per heartbeat at most."""
+        state, now = self._state, self._state.clock()
+        if not state.is_leader:
+            return
+        if self._term != state.term:
+            self._term, self._required_next = state.term, max(state.commit_index, 1)
+            self._noted_at = self._counted_at = -inf
+        if now - self._noted_at >= state.options.election_timeout:
+            self._required, self._required_next, self._noted_at = self._required_next, state.commit_index, now
+        if now - self._counted_at >= state.options.heartbeat / 2:
+            self._counted_at = now
+            self._has_room = state.store.has_room()
+            state.failure_tolerance = self.current()
+
+    def current(self) -> int:
+        """Return how many more voters can be lost, as far as this node knows (rule 1). Thread-safe."""
+        state = self._state
+        if state.is_leader:
+            healthy = {peer.address for peer in list(state.peers.values()) if self._is_healthy(peer)}
+            own = {state.address} if self._has_room else set()
+            return tolerated(state.members.voters, healthy | own, self._links.down())
+        leader, counted = state.leading_peer, state.failure_tolerance
+        if leader is None or (report := leader.report) is None:
+            return 0
+        # The leader reports a lost connection before its next count. With release 0.4.0, that is all it reports.
+        at_most = tolerated(state.members.voters, {leader.address, *report.links}, self._links.down())
+        return at_most if counted is None else min(counted, at_most)
+
+    def _is_healthy(self, peer: Peer) -> bool:
+        """Rule 2. A peer that has just connected is `probing` until it has answered."""
+        state = self._state
+        answers = peer.connected and not peer.probing and state.clock() - peer.heard_at < state.options.election_timeout
+        return answers and peer.match_index >= self._required and not peer.disk_full
+
+
+def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:
+    """Return how many of the healthy voters can be lost, whichever they are (rule 3). `down` has the members to which
+    each member has no connection."""
+    up, majority = voters & healthy, len(voters) // 2 + 1
+    reaches = sorted((len(up.difference(down.get(voter, ()))) for voter in up), reverse=True)
+    # If the best connected voters are lost first, the next one has to be elected without them.
+    return max((lost for lost, reach in enumerate(reaches) if reach - lost >= majority), default=0)

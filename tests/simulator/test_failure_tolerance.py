@@ -1,0 +1,81 @@
+"""Every member says how many more voters can be lost."""
+
+from itertools import combinations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from replidict.options import Options
+from replidict.raft.failure_tolerance import tolerated
+from replidict.raft.replication import Follower
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, leader, put, until
+
+pytestmark = pytest.mark.simulated
+
+
+@pytest.fixture
+def five():
+    """A healthy cluster of five, its leader and its followers."""
+    with new_cluster(1, 5, Options()) as cluster:
+        cluster.start()
+        first = a_leader(cluster)
+        all_report(cluster, 2)
+        yield cluster, first, [machine for machine in cluster.machines.values() if machine is not first]
+
+
+def all_report(cluster, count):
+    def reported():
+        running = [each for each in cluster.machines.values() if each.node is not None and not each.paused]
+        return {each.node.status().failure_tolerance for each in running}
+
+    until(cluster, lambda: reported() == {count}, f"all report {count}", 3)
+
+
+def test_the_tolerance_falls_and_rises_with_the_running_voters(five):
+    """A paused voter is still connected, and counts no more than a dead one."""
+    cluster, first, (paused, *_) = five
+    paused.pause()
+    all_report(cluster, 1)
+    first.crash()
+    until(cluster, lambda: leader(cluster) is not None, "another leader")
+    cluster.loop.run_until(cluster.loop.now + 1)
+    all_report(cluster, 0)
+    paused.resume()
+    first.start()
+    all_report(cluster, 2)
+
+
+def test_a_voter_that_answers_but_stays_behind_does_not_count(five, monkeypatch):
+    """Only the leader can tell, because all connections are up."""
+    cluster, first, (behind, *_) = five
+    follower, reached = behind.node.engine.follower, behind.node.engine.log.last_index
+    with monkeypatch.context() as patch:
+        patch.setattr(follower, "_match", lambda message: min(Follower._match(follower, message), reached))
+        put(first, 1)
+        all_report(cluster, 1)
+    all_report(cluster, 2)
+
+
+def test_a_member_that_is_cut_off_reports_none(five):
+    """The others have lost one voter."""
+    cluster, first, (alone, *others) = five
+    cluster.network.block([(other.address, alone.address) for other in (first, *others)])
+    until(cluster, lambda: [each.node.status().failure_tolerance for each in (alone, first)] == [0, 1], "both know")
+
+
+@given(st.data(), st.sets(st.sampled_from("abcdef"), min_size=1))
+def test_the_tolerance_is_never_too_high(data, voters):
+    """Whichever voters are lost, one of the rest reaches a majority. With all links up, one more would be too many."""
+    healthy = data.draw(st.sets(st.sampled_from("abcdefg")))
+    cut = data.draw(st.sets(st.frozensets(st.sampled_from("abcdef"), min_size=2, max_size=2), max_size=4))
+    down = {one: [other for other in voters if {one, other} in cut] for one in voters}
+    count, up = tolerated(frozenset(voters), healthy, down), voters & healthy
+
+    def survives(losses):
+        rests = [up.difference(lost) for lost in combinations(up, losses)]
+        return all(any(2 * len(rest.difference(down[one])) > len(voters) for one in rest) for rest in rests)
+
+    assert count == 0 or survives(count)
+    assert cut or not up or not survives(count + 1)
