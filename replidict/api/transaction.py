@@ -31,6 +31,7 @@ from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
 from replidict.operations.keyspace import Keyspace, warn_of_key
@@ -133,10 +134,10 @@ class Commit:
         self.writes: list[cmd.Write] = []
         self.whole: int | None = None
         """The revision that the dict must still have, or None if the command does not depend on the whole dict."""
-        self.prefixes: list[tuple[str, int, int]] = []
-        """The prefixes on which the command depends, as in `TransactUnder`."""
+        self.ranges: list[tuple[KeyRange, int, int]] = []
+        """The ranges of keys on which the command depends, as in `TransactUnder`."""
         self.read_at = 0
-        """The revision at which these prefixes were read."""
+        """The revision at which these ranges were read."""
 
     def expect(self, key: Hashable, revision: int | None) -> None:
         """Add a check that the key has this revision. If `revision` is None, the check is that the key is absent."""
@@ -191,8 +192,8 @@ class Commit:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
         large."""
         operation = cmd.Transact(self.checks, self.writes, self.whole)
-        if self.prefixes:
-            operation = cmd.TransactUnder(self.checks, self.writes, prefixes=self.prefixes, read_at=self.read_at)
+        if self.ranges:
+            operation = cmd.TransactUnder(self.checks, self.writes, ranges=self.ranges, read_at=self.read_at)
         return operation, self._size_of(operation)
 
     def _prepared(self, operation: cmd.Transact, fence: tuple[str, int] | None) -> Prepared:
@@ -279,8 +280,8 @@ class TransactionState:
         commit = Commit(self.keyspace, self.codec)
         commit.checks = self.reads.checks
         commit.whole = self.reads.revision if self.reads.whole else None
-        if self.reads.prefixes:
-            commit.prefixes = [(str.__str__(prefix), *seen) for prefix, seen in self.reads.prefixes.items()]
+        if self.reads.ranges:
+            commit.ranges = [(keys, *seen) for keys, seen in self.reads.ranges.items()]
             commit.read_at = self.reads.revision
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
         commit.writes += map(cmd.Enqueue, self.entries)
@@ -316,7 +317,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     Created by `ReplicatedDict.transaction` and `ReplicatedDict.transact`. It is a `MutableMapping`. It is not
     thread-safe. When the body ends, its writes are applied atomically, but only if no key that it read has changed
     since. That includes keys that it looked up and found absent. If the body used `len`, iteration or `scan`, adding,
-    changing or removing any key under the prefix of the view or the scan counts as a conflict.
+    changing or removing any key in the view, or in the range that the scan covered, counts as a conflict.
 
     Example:
         >>> d.update(apples=3, pears=1)
@@ -521,9 +522,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     ) -> list[tuple[str, V]]:
         """Return the pairs whose keys are str and start with `prefix`, sorted by key: see `ReplicatedDict.scan`.
 
-        After a scan, the transaction conflicts with every concurrent write under the prefix, even beyond `limit`. To
-        claim one of many keys, find it with `ReplicatedDict.scan` before the transaction begins. Then the transaction
-        only has to check that this key still exists.
+        After a scan, the transaction conflicts with every concurrent write in the range that the scan covered. That is
+        all keys with the prefix, except for those that `after` skips and those beyond the last pair of a full page.
 
         Args:
             prefix: The prefix of the keys.
@@ -552,10 +552,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             return after is None or (key < after if reverse else key > after)
 
         own = {key: mine for key, mine in self._own.items() if wanted(key)}
-        if self._reads.can_depend_on(prefix) or self._reads.copy_with(prefix) is not None:
-            base: list[tuple[str, Any]] = [pair for pair in self._reads.everything(prefix).items() if wanted(pair[0])]  # type: ignore[misc]  # the wanted keys are str
+        removed = sum(mine.value is None for mine in own.values())
+        if (copy := self._reads.copy_with(prefix)) is not None:
+            base: list[tuple[str, Any]] = [(key, item) for key, item in copy.items() if wanted(key)]
         else:
-            base = self._reads.page(prefix, after, None if limit is None else limit + len(own), reverse)
+            base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
         page = keyspace.own_part({key: found[key] for key in sorted(found, reverse=reverse)[:limit]})

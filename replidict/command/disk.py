@@ -130,8 +130,10 @@ def _operation(operation: cmd.Operation | cmd.Write) -> str:
         case cmd.Transact(checks=checks, writes=writes, whole=whole):
             seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
             seen += [] if whole is None else [f"all at revision {whole}"]
-            for prefix, count, newest in operation.prefixes if isinstance(operation, cmd.TransactUnder) else ():
-                seen.append(f"{count} keys under {literal(prefix)} up to revision {newest}")
+            for keys, count, newest in operation.ranges if isinstance(operation, cmd.TransactUnder) else ():
+                bounds = f" from {literal(keys.first)}" if keys.first else ""
+                bounds += "" if keys.behind is None else f" before {literal(keys.behind)}"
+                seen.append(f"{count} keys under {literal(keys.prefix)}{bounds} up to revision {newest}")
             condition = f" if {_some(seen, str)}" if seen else ""
             return f"transaction: {_some(writes, _operation) or 'no writes'}{condition}"
     fields = msgspec.structs.asdict(operation)

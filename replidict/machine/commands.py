@@ -21,6 +21,7 @@ from typing_extensions import override
 
 from replidict.autopilot_state import AutopilotState
 from replidict.errors import StorageError
+from replidict.machine.key_range import KeyRange
 
 
 class _Operation(msgspec.Struct, frozen=True, array_like=True):
@@ -455,14 +456,14 @@ class Transact(_Operation, frozen=True, tag=30):
 
 
 class TransactUnder(Transact, frozen=True, kw_only=True, tag=59):
-    """A `Transact` that also depends on all str keys with some prefixes. If only these have changed, it returns an
-    empty list."""
+    """A `Transact` that also depends on all keys in some ranges. If only these have changed, it returns an empty
+    list."""
 
     level: ClassVar[int] = 5
-    prefixes: list[tuple[str, int, int]]
-    """Each prefix, with the number of its keys and the highest of their revisions when the transaction read them."""
+    ranges: list[tuple[KeyRange, int, int]]
+    """Each range, with the number of its keys and the highest of their revisions when the transaction read them."""
     read_at: int
-    """If the map still has this revision, the prefixes need not be checked."""
+    """If the map still has this revision, the ranges need not be checked."""
 
 
 class Expiring(_Operation, frozen=True, tag=11):

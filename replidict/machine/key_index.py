@@ -6,6 +6,8 @@ Rules:
    only queues added and removed keys, and the next reader updates the index with them.
 2. The index can be built while the map changes. It is registered before the map is copied, and each change is queued
    after the map has changed. So the copy and the queue together have every key.
+3. A node that has no readers needs the index too, if transactions depend on ranges of keys. The thread that changes the
+   map then builds the index itself, a few keys for each such transaction (see `KeyIndex.advance`).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
 
+from replidict.machine.key_range import KeyRange, prefix_end, range_after
 from replidict.machine.outcomes import Item
 from replidict.runtime.gil import yield_gil
 
@@ -35,13 +38,16 @@ READER_TIMEOUT = 0.05
 handler that has interrupted the reader. In that case, the reader can't finish until this call returns."""
 INDEX_COST = 20
 """Finding one key through the index takes about as long as checking this many keys in a scan of the whole map."""
-LAST = "\U0010ffff"
+ADVANCE_AT_ONCE = 10_000
+"""How many keys the thread that changes the map sorts into the index for one transaction, at most."""
 
 
 class KeyIndex:
     """The keys in order: str keys by code point, then all others by their encoded bytes. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, unsorted: Iterable[Hashable] = ()) -> None:
+        """`unsorted` is all keys of the map, if the index is to be filled by `advance`."""
+        self._unsorted = list(unsorted)
         self._reading = threading.Lock()
         self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
         self._texts: SortedList[str] = SortedList()
@@ -66,26 +72,32 @@ class KeyIndex:
             self._others = _sorted_list(item.key for key, item in held.items() if type(key) is not str)
         self.filled = True
 
-    def texts(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int | None,
-        reverse: bool = False,
-        timeout: float = READER_TIMEOUT,
-    ) -> list[str] | None:
+    def advance(self, held: Mapping[Hashable, Item], most: int) -> None:
+        """Sort up to `most` more keys of the map `held` into the index, without waiting for a reader (rule 3)."""
+        if self._unsorted:
+            for key in self._unsorted[-most:]:
+                if (item := held.get(key)) is not None:  # otherwise it has been removed since
+                    self._update(key, item.key, True)
+            del self._unsorted[-most:]
+            self.filled = not self._unsorted
+        elif self.filled:
+            self._read(lambda: None, 0.0, most)
+
+    def texts(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[str] | None:
         """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
         With `reverse`, the order is descending, and only keys that sort before `after` are returned.
 
-        Returns None if another reader does not finish within `timeout` seconds.
+        Returns None if another reader does not finish in time.
         """
-        first, behind, inclusive = prefix, prefix_end(prefix), True
-        if after is not None and reverse:
-            behind = after if behind is None else min(after, behind)
-        elif after is not None and after >= prefix:
-            first, inclusive = after, False
+        return self.within(range_after(prefix, after, reverse), limit, reverse)
+
+    def within(
+        self, keys: KeyRange, limit: int | None, reverse: bool = False, timeout: float = READER_TIMEOUT
+    ) -> list[str] | None:
+        """Return up to `limit` keys of a range, or None if another reader does not finish within `timeout` seconds."""
+        first, behind = keys.bounds()
         return self._read(
-            lambda: list(islice(self._texts.irange(first, behind, (inclusive, False), reverse), limit)), timeout
+            lambda: list(islice(self._texts.irange(first, behind, (True, False), reverse), limit)), timeout
         )
 
     def count(self, prefix: str) -> int | None:
@@ -103,28 +115,26 @@ class KeyIndex:
         None if another reader does not finish in time."""
         return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
 
-    def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT) -> Read | None:
+    def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT, most: int | None = None) -> Read | None:
+        """Update the index with all queued changes, or with up to `most` of them, and then call `read`."""
         if not self._reading.acquire(timeout=timeout):
             return None
         try:
-            while self._queue:
-                key, encoded, present = self._queue[0]
-                keys: SortedList[Any] = self._texts if type(key) is str else self._others
-                sorted_as = key if type(key) is str else encoded
-                if not present:
-                    keys.discard(sorted_as)
-                elif sorted_as not in keys:
-                    keys.add(sorted_as)
+            while self._queue and most != 0:
+                self._update(*self._queue[0])
                 self._queue.popleft()
+                most = most and most - 1
             return read()
         finally:
             self._reading.release()
 
-
-def prefix_end(prefix: str) -> str | None:
-    """Return the first str that sorts after every str with this prefix, or None if there is no such str."""
-    stem = prefix.rstrip(LAST)
-    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
+    def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
+        keys: SortedList[Any] = self._texts if type(key) is str else self._others
+        sorted_as = key if type(key) is str else encoded
+        if not present:
+            keys.discard(sorted_as)
+        elif sorted_as not in keys:
+            keys.add(sorted_as)
 
 
 def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:

@@ -30,7 +30,8 @@ from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import canonical_key, canonical_key_of, canonical_keys, key_at
-from replidict.machine.key_index import INDEX_COST, MAX_QUEUED, KeyIndex, prefix_end
+from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 
@@ -533,19 +534,11 @@ class KeyMap:
         self._changes.rows.append(change)
         self._events.append(change)
 
-    def keys_under(self, prefix: str) -> list[Hashable]:
-        """Return the str keys with this prefix, in insertion order. Only the thread that changes the map may ask."""
-        if (found := self.few_under(prefix)) is not None:
-            return found
-        behind = prefix_end(prefix)
-        if behind is None:
-            return [key for key in self.items if type(key) is str and key >= prefix]
-        # Two comparisons are faster than calling `startswith`.
-        return [key for key in self.items if type(key) is str and prefix <= key < behind]
-
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
-        found = self.keys_under(prefix)
+        keys = KeyRange(prefix)
+        few = self.few_in(keys)
+        found: list[Hashable] = [*(keys.among(self.items) if few is None else few)]
         if found:
             self.clear_keys(_Under(prefix, found), prefix)
         return len(found)
@@ -562,12 +555,21 @@ class KeyMap:
         self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
         self._events = []
 
-    def few_under(self, prefix: str) -> list[Hashable] | None:
-        """Return the keys with this prefix in insertion order, or None if a full scan would be faster."""
+    def advance_index(self) -> None:
+        """Bring the index a step closer to being usable by `few_in`. A step costs about as much as a scan of all keys,
+        or less. A small map needs no index."""
+        if len(self.items) > INDEX_COST**2:
+            index = self.key_index
+            if index is None:
+                index = self.key_index = KeyIndex(self.items)
+            index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
+
+    def few_in(self, keys: KeyRange) -> list[str] | None:
+        """Return the keys of a range in insertion order, or None if a full scan would be faster."""
         index, most = self.key_index, len(self.items) // INDEX_COST
         if index is None or not index.filled or index.queued > most:
             return None
-        found = index.texts(prefix, None, most + 1, timeout=0.0)
+        found = index.within(keys, most + 1, timeout=0.0)
         if found is None or len(found) > most:
             return None
         return sorted(found, key=lambda key: self.items[key].position)

@@ -16,8 +16,8 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode
 from replidict.machine.decoding import read_leaf
 from replidict.machine.equality import canonical_key, canonical_keys
-from replidict.machine.key_index import prefix_end
 from replidict.machine.key_map import KeyMap
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.queue_operations import EntryWrite, add_entries, adds_key, check_entries
 
@@ -107,7 +107,7 @@ def _exact(a: Number, b: Number) -> Decimal:
 # 2. Writes are planned in order, and each sees the effects of those before it. If any write fails, nothing is written.
 # 3. Entries of streams and queues are added last, in the same revision. So a transaction that finishes a job can add
 #    another one with the same unique name.
-# 4. The keys with a prefix are unchanged if they have the same `summary`. Storing one of them raises the highest
+# 4. The keys of a range are unchanged if they have the same `summary`. Storing one of them raises the highest
 #    revision above all earlier ones, and if none was stored, removing one lowers their number.
 
 
@@ -116,33 +116,36 @@ def summary(items: Collection[Item]) -> tuple[int, int]:
     return len(items), max(map(attrgetter("revision"), items), default=0)
 
 
-def summaries(items: Mapping[Hashable, Item], prefixes: Collection[str]) -> list[tuple[int, int]]:
-    """Return the `summary` of each prefix, with only one pass over the keys."""
-    shortest = min(map(len, prefixes))
-    heads = {prefix[:shortest] for prefix in prefixes}
+def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> list[tuple[int, int]]:
+    """Return the `summary` of each range, with only one pass over the keys."""
+    if len(ranges) == 1:
+        return [summary([items[key] for key in each.among(items)]) for each in ranges]
+    shortest = min(len(each.prefix) for each in ranges)
+    heads = {each.prefix[:shortest] for each in ranges}
     texts, found = sorted(key for key in items if type(key) is str and key[:shortest] in heads), []
-    for prefix in prefixes:
-        end = None if (behind := prefix_end(prefix)) is None else bisect_left(texts, behind)
-        found.append(summary([items[key] for key in texts[bisect_left(texts, prefix) : end]]))
+    for first, behind in map(KeyRange.bounds, ranges):
+        end = None if behind is None else bisect_left(texts, behind)
+        found.append(summary([items[key] for key in texts[bisect_left(texts, first) : end]]))
     return found
 
 
-def _summaries_in(keys: KeyMap, prefixes: list[str]) -> list[tuple[int, int]]:
-    """Like `summaries`, but faster for a single prefix, or if the sorted index can be used."""
+def _summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
+    """Like `summaries`, but faster if the sorted index can be used."""
+    keys.advance_index()
     found = []
-    for prefix in prefixes:
-        under = keys.keys_under(prefix) if len(prefixes) == 1 else keys.few_under(prefix)
-        if under is None:
-            return summaries(keys.items, prefixes)
-        found.append(summary([keys.items[key] for key in under]))
+    for each in ranges:
+        few = keys.few_in(each)
+        if few is None:
+            return summaries(keys.items, ranges)
+        found.append(summary([keys.items[key] for key in few]))
     return found
 
 
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
-    """Like `transact`, but first check the prefixes that the transaction has read."""
+    """Like `transact`, but first check the ranges that the transaction has read."""
     if keys.revision != op.read_at:
-        prefixes, seen = [each[0] for each in op.prefixes], [each[1:] for each in op.prefixes]
-        if _summaries_in(keys, prefixes) != seen:
+        ranges, seen = [each[0] for each in op.ranges], [each[1:] for each in op.ranges]
+        if _summaries_in(keys, ranges) != seen:
             return conflicts(op, keys.items, keys.revision) or []
     return transact(keys, op)
 

@@ -14,6 +14,7 @@ from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order,
 from replidict.errors import EncodingError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts, summary
@@ -121,13 +122,15 @@ class Keyspace:
         """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
         changed = conflicts(transaction, self.machine.readable, self.machine.settled)
         if changed is None and isinstance(transaction, cmd.TransactUnder):
-            same = all(self.summary(prefix) == (count, newest) for prefix, count, newest in transaction.prefixes)
+            same = all(self.has_summary(keys, (count, newest)) for keys, count, newest in transaction.ranges)
             return None if same else []
         return changed
 
-    def summary(self, full_prefix: str) -> tuple[int, int]:
-        """Return the `transactions.summary` of the keys with a prefix."""
-        return summary([item for _, item in pairs_in_order(self.machine, full_prefix, None, None)[1]])
+    def has_summary(self, full_keys: KeyRange, expected: tuple[int, int]) -> bool:
+        """Whether a range has this `transactions.summary`. Reads at most one key more than it expects."""
+        # In descending order, a page starts before its bound, as a range ends before it.
+        page = pairs_in_order(self.machine, full_keys.prefix, full_keys.behind, expected[0] + 1, reverse=True)[1]
+        return summary([item for key, item in page if key >= full_keys.first]) == expected
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""

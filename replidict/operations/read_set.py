@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from itertools import starmap
 from typing import Any
 
 from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
 from replidict.machine.commands import TransactUnder
+from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import summaries, summary
 from replidict.operations.keyspace import Keyspace, in_insertion_order
@@ -18,8 +20,8 @@ class Changed(BaseException):
 
 
 class ReadSet:
-    """The keys and prefixes that a transaction has read, and whether it depends on the whole dict. All reads see the
-    same state, or raise `Changed`. All keys are full keys."""
+    """The keys and ranges of keys that a transaction has read, and whether it depends on the whole dict. All reads
+    see the same state, or raise `Changed`. All keys are full keys."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         """`keyspace` is that of the whole dict."""
@@ -28,20 +30,20 @@ class ReadSet:
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
-        list means that only other keys have changed, but the transaction depends on their prefix or on all keys."""
+        list means that only other keys have changed, but the transaction depends on their range or on all keys."""
         self.revision = machine.settled
         """The revision of the state that all reads see."""
         self._readable = machine.readable
         self.whole = False
         """Whether the transaction depends on the whole dict."""
-        self.prefixes: dict[str, tuple[int, int]] = {}
-        """The `summary` of each prefix on which the transaction depends. Empty if it depends on the whole dict."""
+        self.ranges: dict[KeyRange, tuple[int, int]] = {}
+        """The `summary` of each range on which the transaction depends. Empty if it depends on the whole dict."""
         self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
 
     @property
     def has_read(self) -> bool:
         """Whether anything was read."""
-        return self.whole or bool(self._seen or self.prefixes)
+        return self.whole or bool(self._seen or self.ranges)
 
     @property
     def keys(self) -> Iterable[Hashable]:
@@ -57,7 +59,7 @@ class ReadSet:
     def stale(self) -> bool:
         """Whether others have changed anything that the transaction has read, as far as this copy knows."""
         if self.changed is None:
-            self.changed = self._compare_all() if self.prefixes else within_a_step(self._machine, self._compare)[1]
+            self.changed = self._compare_all() if self.ranges else within_a_step(self._machine, self._compare)[1]
         return self.changed is not None
 
     def find(self, key: Hashable) -> Item | None:
@@ -68,17 +70,17 @@ class ReadSet:
         if type(key) is str:
             item = machine.find(key)
             # Comparing only makes a doomed body end sooner. After a scan, it costs too much to do for each key.
-            if item is not None and item.revision <= self.revision and (self.prefixes or self._compare() is None):
+            if item is not None and item.revision <= self.revision and (self.ranges or self._compare() is None):
                 self._seen[key] = item  # it belongs to the same state as all earlier reads
                 return item
         encoded = self.found(key)
         if encoded is None:
             return None
-        if self.prefixes and (seen := self._seen.get(key)) is not None:
+        if self.ranges and (seen := self._seen.get(key)) is not None:
             return None if isinstance(seen, bytes) else seen
-        item = machine.find(key) if self.prefixes else self._read(lambda: machine.find(key))
+        item = machine.find(key) if self.ranges else self._read(lambda: machine.find(key))
         self._seen[key] = encoded if item is None else item
-        if self.prefixes:
+        if self.ranges:
             self._confirm()
         return item
 
@@ -113,16 +115,7 @@ class ReadSet:
         copy = self.copy_with(prefix)
         if copy is not None:
             return copy
-        if self.can_depend_on(prefix):
-            is_first = not self.has_read
-            readable, (revision, found) = self._machine.readable, self._keyspace.pairs(prefix, None, None)
-            copy = in_insertion_order(found)
-            self.prefixes[prefix] = summary(copy.values())
-            if is_first:
-                self.revision, self._readable = revision, readable
-            else:
-                self._confirm()
-        elif prefix:
+        if prefix:
             copy = in_insertion_order(self.page(prefix, None, None))
         else:
             self._widen()
@@ -130,16 +123,11 @@ class ReadSet:
         self._copies[prefix] = copy
         return copy
 
-    def can_depend_on(self, prefix: str) -> bool:
-        """Whether `everything` makes the transaction depend only on this prefix, and not on the whole dict."""
-        is_storable = prefix.isascii() or not any("\ud800" <= each <= "\udfff" for each in prefix)
-        return bool(prefix) and is_storable and not self.whole and self._machine.level >= TransactUnder.level
-
     def _widen(self) -> None:
-        """Make a transaction that depends on prefixes depend on the whole dict instead."""
-        if self.prefixes:
+        """Make a transaction that depends on ranges depend on the whole dict instead."""
+        if self.ranges:
             self._confirm()
-            self.prefixes, self.whole = {}, True
+            self.ranges, self.whole = {}, True
 
     def _confirm(self) -> None:
         if self.stale():
@@ -157,7 +145,13 @@ class ReadSet:
         return count
 
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
-        """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
+        """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`. The
+        transaction then depends on the range that they cover or, if that is not possible, on the whole dict."""
+        if limit == 0:
+            return []
+        is_part = bool(prefix) or limit is not None
+        if is_part and not self.whole and self._machine.level >= TransactUnder.level:
+            return self._page_of_range(prefix, after, limit, reverse)
         self._widen()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
@@ -166,6 +160,25 @@ class ReadSet:
             self.changed = self._compare() or []
             raise Changed
         self.revision, self.whole = revision, True
+        return found
+
+    def _page_of_range(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
+        is_first = not self.has_read
+        readable, (revision, found) = self._machine.readable, self._keyspace.pairs(prefix, after, limit, reverse)
+        keys = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
+        if len(found) == limit:
+            last = found[-1][0]
+            keys = keys._replace(first=last) if reverse else keys._replace(behind=last + "\0")
+        seen = summary([item for _, item in found])
+        if self.ranges.setdefault(keys, seen) != seen:
+            self.changed = self._compare() or []
+            raise Changed
+        if is_first:
+            self.revision, self._readable = revision, readable
+        else:
+            self._confirm()
+        if not _is_storable(keys):
+            self._widen()
         return found
 
     def _read(self, read: Callable[[], Result]) -> Result:
@@ -194,7 +207,7 @@ class ReadSet:
 
     def _compare(self) -> list[Hashable] | None:
         """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
-        has changed. Prefixes are not checked."""
+        has changed. Ranges are not checked."""
         machine = self._machine
         if self._is_at_rest(self.revision, self._readable):
             return None
@@ -202,20 +215,26 @@ class ReadSet:
         return keys if keys or self.whole else None
 
     def _compare_all(self) -> list[Hashable] | None:
-        """Like `_compare`, but also check the prefixes, all at the same moment. That can take longer than the pauses of
+        """Like `_compare`, but also check the ranges, all at the same moment. That can take longer than the pauses of
         a busy writer, so the last attempt uses a copy of the dict."""
         machine = self._machine
         if self._is_at_rest(self.revision, self._readable):
             return None
         for _ in range(TRIES):
             revision, readable = machine.settled, machine.readable
-            keys, found = self._changed_keys(machine.find), [*map(self._keyspace.summary, self.prefixes)]
+            keys, same = self._changed_keys(machine.find), all(starmap(self._keyspace.has_summary, self.ranges.items()))
             if self._is_at_rest(revision, readable):
                 break
         else:
             revision, readable, copy = machine.settled, machine.readable, machine.copy()
-            keys, found = self._changed_keys(copy.get), summaries(copy, self.prefixes)
-        if keys or found != [*self.prefixes.values()]:
+            keys, same = self._changed_keys(copy.get), summaries(copy, self.ranges) == [*self.ranges.values()]
+        if keys or not same:
             return keys
         self.revision, self._readable = revision, readable
         return None
+
+
+def _is_storable(keys: KeyRange) -> bool:
+    """Whether a command can contain this range. UTF-8 has no encoding for lone surrogates."""
+    text = keys.prefix + keys.first + (keys.behind or "")
+    return text.isascii() or not any("\ud800" <= each <= "\udfff" for each in text)

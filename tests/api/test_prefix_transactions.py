@@ -2,6 +2,7 @@
 
 import random
 import threading
+from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
 from unittest import mock
@@ -10,12 +11,14 @@ import pytest
 
 from replidict import TransactionConflict
 from replidict.machine.commands import TransactUnder
-from replidict.machine.transactions import summaries, summary
+from replidict.machine.key_range import KeyRange
+from replidict.machine.transactions import summaries, summary, transact_under
 from replidict.operations.read_set import ReadSet
+from tests.support.internals import copy_of
 
 READS = {
     "scan": lambda t: t.scan("a/"),
-    "page": lambda t: t.scan("a/", limit=1),
+    "page": lambda t: t.scan("a/", limit=5),
     "len": lambda t: len(t.sub("a/")),
     "iter": lambda t: list(t.sub("a/").items()),
 }
@@ -98,9 +101,70 @@ def test_all_prefixes_are_summarized_in_one_pass_over_the_keys():
 
     for _ in range(200):
         items = {key: SimpleNamespace(revision=rng.randrange(99)) for key in [5, *texts(10, 0)]}
-        prefixes, counting = texts(4, 1), Counting(items)
+        prefixes, counting = texts(rng.choice((1, 4)), 1), Counting(items)
         under = [[items[key] for key in items if key != 5 and key.startswith(prefix)] for prefix in prefixes]
-        assert summaries(counting, prefixes) == [*map(summary, under)] and counting.passes == 1
+        assert summaries(counting, [*map(KeyRange, prefixes)]) == [*map(summary, under)] and counting.passes == 1
+
+
+@pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
+def test_a_page_depends_on_the_range_that_it_covers(d, stale):
+    """A write conflicts if and only if it would have changed the page."""
+    rng = random.Random(0)
+    keys = ["a", "a/", "a/1", "a/1\0", "a/2", "a/3", "a/4", "a0"]
+    for _ in range(150):
+        d.clear()
+        d.update(dict.fromkeys(rng.sample(keys, 5), 0))
+        prefix, key = rng.choice(["a/", "a/", ""]), rng.choice(keys)
+        page = {"after": rng.choice([None, *keys]), "limit": rng.randrange(4), "reverse": rng.random() < 0.5}
+        with mock.patch.object(ReadSet, "stale", stale), suppress(TransactionConflict), d.transaction() as t:
+            before = t.scan(prefix, **page)
+            t[0] = "committed"
+            d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+        assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
+
+
+def test_a_page_reads_no_more_keys_than_it_returns(d):
+    d.update({f"a/{number:03}": 0 for number in range(300)})
+    machine = copy_of(d).machine
+    with d.transaction() as t, mock.patch.object(type(machine), "find", autospec=True) as find:
+        find.side_effect = lambda self, key: self.items.get(key)
+        for number in range(2):
+            assert t.scan("a/", limit=1) == [(f"a/{number:03}", 0)]
+            del t[f"a/{number:03}"]
+        assert 0 < find.call_count < 20
+
+
+def test_a_page_that_is_read_twice_is_the_same(d):
+    fill(d)
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        t.scan("a/", limit=1)
+        d["a/1"] = 1
+        t.scan("a/", limit=1)
+
+
+@pytest.mark.parametrize("page", [{"prefix": "\ud800"}, {"prefix": "a/", "after": "a/\ud800"}, {"prefix": "\ud7ff"}])
+def test_a_scan_with_a_lone_surrogate_commits(d, page):
+    d.transact(lambda t: t.set("count", len(t.scan(**page))), attempts=1)
+    assert d["count"] == 0
+
+
+def test_a_node_without_readers_builds_its_index_while_it_commits(d):
+    """The keys change meanwhile. Once the index is complete, a commit no longer looks at all keys."""
+    rng, machine = random.Random(0), copy_of(d).machine
+    d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
+
+    def commit():
+        d.set(f"a/{rng.randrange(900)}", 1), d.delete(f"a/{rng.randrange(900)}"), d.delete(rng.randrange(20))
+        seen = summary([item for key, item in machine.items.items() if str(key).startswith("a/17")])
+        asked = TransactUnder([], [], ranges=[(KeyRange("a/17"), *seen)], read_at=0)
+        assert transact_under(machine, asked) == machine.revision
+
+    for _ in range(30):
+        commit()
+    with mock.patch.object(KeyRange, "among", side_effect=AssertionError):
+        commit()
+    assert [key for key, _ in d.scan()] == sorted(key for key in d if isinstance(key, str))
+    assert machine.key_index.others(None, None) == sorted(machine.items[key].key for key in range(20) if key in d)
 
 
 def test_below_its_level_a_scan_depends_on_the_whole_dict(d):

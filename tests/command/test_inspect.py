@@ -21,6 +21,7 @@ from replidict.command.disk import _WORDS, described
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
+from replidict.machine.key_range import KeyRange
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import cluster, wait_until
 from tests.support.command import inspect, on_disk, torn_in_the_middle, with_members
@@ -201,8 +202,8 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
         (cmd.IncrementExpiring(encode_key("k"), encode(2), encode(0), 1500), "increment 'k' by 2, for 1.5 s if new"),
         (cmd.Transact([], []), "transaction: no writes"),
         (
-            cmd.TransactUnder([], [], prefixes=[("a/", 2, 7)], read_at=9),
-            "transaction: no writes if 2 keys under 'a/' up to revision 7",
+            cmd.TransactUnder([], [], ranges=[(KeyRange("a/", "a/1", "a/5"), 2, 7)], read_at=9),
+            "transaction: no writes if 2 keys under 'a/' from 'a/1' before 'a/5' up to revision 7",
         ),
         (cmd.Transact([], [cmd.Rewrite(encode_key("k"), encode(2))]), "transaction: rewrite 'k' = 2"),
         (

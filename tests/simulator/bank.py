@@ -182,7 +182,7 @@ class Teller:
         if self._rng.random() < 0.3:
             taken = sum(key.startswith("seat") for key in t)
         else:  # this depends only on the prefix
-            taken = len(t.sub("seat ")) if self._rng.random() < 0.5 else len(t.scan("seat "))
+            taken = len(t.sub("seat ")) if self._rng.random() < 0.5 else len(t.scan("seat ", limit=SEATS))
         if taken < SEATS:
             t[f"seat {self.name}#{self._count}"] = self._mark(True)
 

@@ -47,7 +47,7 @@ def without_the_whole(state: TransactionState) -> Commit:
 
 def without_the_prefixes(state: TransactionState) -> Commit:
     commit = command(state)
-    commit.prefixes = []
+    commit.ranges = []
     return commit
 
 

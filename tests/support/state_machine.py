@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import BatchApplied, Changes, Outcome, Refusal
 from replidict.machine.state_machine import LoadedState, StateMachine
 
@@ -81,6 +82,8 @@ _values = st.sampled_from([0, 1, True, "v", [1], None]).map(encode)
 _garbage = st.one_of(st.binary(max_size=6), st.sampled_from([b"", b"\xc1", encode([1]), encode(float("nan")), b"\xc4"]))
 _any_keys = st.one_of(_keys, _keys, _keys, _garbage)
 _numbers = st.integers(0, 6)
+_bounds = st.sampled_from(["", "a", "b"])
+_ranges = st.builds(KeyRange, _bounds, _bounds, st.none() | _bounds)
 _increments = st.builds(cmd.Increment, _any_keys, st.one_of(_values, _garbage), _values)
 _operations: st.SearchStrategy[cmd.Operation] = st.one_of(
     st.builds(cmd.Put, _any_keys, _values),
@@ -115,7 +118,7 @@ _operations: st.SearchStrategy[cmd.Operation] = st.one_of(
         cmd.TransactUnder,
         st.just([]),
         st.lists(st.builds(cmd.Put, _any_keys, _values), max_size=2),
-        prefixes=st.lists(st.tuples(st.sampled_from(["", "a"]), st.integers(0, 2), st.integers(0, 3)), max_size=2),
+        ranges=st.lists(st.tuples(_ranges, st.integers(0, 2), st.integers(0, 3)), max_size=2),
         read_at=st.integers(0, 12),
     ),
     st.builds(cmd.Replace, _any_keys, _values, st.integers(0, 12)),

@@ -1,0 +1,41 @@
+"""`KeyRange`: the str keys that a prefix or a page of a scan covers."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import NamedTuple
+
+LAST = "\U0010ffff"
+
+
+class KeyRange(NamedTuple):
+    """The str keys that begin with `prefix`, from `first` up to but not including `behind`."""
+
+    prefix: str
+    first: str = ""
+    behind: str | None = None
+
+    def bounds(self) -> tuple[str, str | None]:
+        """Return the lowest str in the range, and the first one after it, or None if there is none."""
+        ends = [end for end in (self.behind, prefix_end(self.prefix)) if end is not None]
+        return max(self.prefix, self.first), min(ends, default=None)
+
+    def among(self, keys: Iterable[Hashable]) -> list[str]:
+        """Return those of the keys that are in the range."""
+        first, behind = self.bounds()
+        if behind is None:
+            return [key for key in keys if type(key) is str and key >= first]
+        return [key for key in keys if type(key) is str and first <= key < behind]  # faster than `startswith`
+
+
+def range_after(prefix: str, after: str | None, reverse: bool) -> KeyRange:
+    """Return the keys with this prefix that come after the key `after`, in ascending or descending order."""
+    if after is None:
+        return KeyRange(prefix)
+    return KeyRange(prefix, behind=after) if reverse else KeyRange(prefix, first=after + "\0")
+
+
+def prefix_end(prefix: str) -> str | None:
+    """Return the first str that sorts after every str with this prefix, or None if there is no such str."""
+    stem = prefix.rstrip(LAST)
+    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
