@@ -505,9 +505,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         In contrast, `dict(d)` and `{**d}` read the values one by one, so the result may be inconsistent if there are
         concurrent writes.
 
+        On a node that was created with `discover` or `join`, this waits until the cluster's data has arrived.
+
         Raises:
             DecodingError: This machine can't decode a value. The error's `key` says which one; the other values can
                 still be read with `get`.
+            ReadTimeout: This node is new, and has not received the data within the dict's timeout.
             ClosedError, StorageError: The node has stopped.
 
         Example:
@@ -515,6 +518,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.snapshot() == d.copy() == {"a": 1, "b": 2}
             True
         """
+        core = self._core
+        core.await_loaded()
+        if core.copy.lacks_data:
+            core.run(Waiter.until_it_has_data, core.timeout)
         return {key: self._decode(key, item.value) for key, item in self._map.copy().items()}  # type: ignore[misc]
 
     @overload
@@ -1200,7 +1207,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Return this node's copy as a plain dict; the same as `snapshot`.
 
         Raises:
-            DecodingError, ClosedError, StorageError: As for `snapshot`.
+            DecodingError, ReadTimeout, ClosedError, StorageError: As for `snapshot`.
         """
         return self.snapshot()
 
@@ -1382,7 +1389,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 from before this node was started are usually not in memory, so pass `resync=True` as well. By default,
                 the watch begins with the next change.
             snapshot: Begin with the current state, as a `Change` of kind "snapshot". The changes after it follow
-                without a gap.
+                without a gap. On a node that was created with `discover` or `join`, the snapshot is not taken until the
+                cluster's data has arrived.
             resync: If this node no longer has the next change in memory, return a snapshot instead of raising
                 `HistoryLost`. The watch also gets past a value that can't be decoded, with a snapshot, once that value
                 has been repaired.
@@ -2013,6 +2021,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         completed on other nodes, call `barrier` first. When this method returns, the file has been synced to disk and
         verified. Use `restore` to create a new node from it.
 
+        On a new member, this waits for the cluster's data, for at most the dict's timeout.
+
         Args:
             path: The path of the new file.
 
@@ -2021,7 +2031,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             FileExistsError: `path` already exists.
-            ReplidictError: The file can't be written. The node keeps running.
+            ReplidictError: The file can't be written, or this node has no data yet. The node keeps running.
             ClosedError, StorageError: The node has stopped.
 
         Example:

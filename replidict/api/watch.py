@@ -185,6 +185,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._interest, self._resync, self._keyspace = interest, resync, core.keyspace
         self.wants_state = snapshot
         """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
+        self._awaits_data = False  # whether the snapshot has to wait until a new member has the cluster's data
         self._looking: Call[None] | None = None
         """The pending call of `look`, or None."""
         self._state: tuple[int, _State] | None = None
@@ -235,7 +236,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
-        if not self.wants_state:
+        if not self.wants_state or self._awaits_data:
             return (yield from super().wait(seconds))
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
@@ -258,12 +259,20 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         between two steps (rule 2)."""
         if not self.wants_state:
             return
+        if self._copy.lacks_data:
+            self._awaits_data = True
+            confirm(self._copy.reads, lambda: True, self._on_data)
+            return
         revision, found = self._copy.revision, self._keyspace.snapshot(self._interest.key)
         if self._read_up_to is None:
             self._read_up_to = self.cursor.revision
         self.cursor.restart(revision)
         self._state = revision, found
         self.wants_state = False
+
+    def _on_data(self) -> None:
+        self._awaits_data = False
+        self._wake()
 
     def _event(self, change: KeyChange) -> Event[K, V]:
         assert change.kind != "clear", "the history does not keep it"
@@ -438,9 +447,12 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
         super().__init__(core, ThreadWaiter(core.copy))
         self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
+            # If a new member is still waiting for its data at the deadline, `next` takes the snapshot.
+            deadline = core.copy.clock() + core.timeout
             while self._reader.wants_state:
                 core.copy.await_copy()
-                self._waiter.run(self._reader.wait(None))
+                if not self._waiter.run(self._reader.wait(max(deadline - core.copy.clock(), 0.0))):
+                    break
         except BaseException:
             self._reader.cursor.close()
             raise

@@ -236,6 +236,7 @@ def _fields(found: Inspected) -> list[tuple[str, object]]:
         ("committed", f"at least {found.committed}"),
         ("state table", f"up to {found.applied.index}: {found.applied.rows} keys, revision {found.applied.revision}"),
         *([("", f"{behind} later log entries are not in it yet")] if behind else []),
+        *([("", "incomplete: the node had not received all of the cluster's data yet")] if found.lacks_data else []),
         ("features", f"level {found.feature_level}"),
         ("digest", None if found.digest is None else f"{found.digest.hex()} of the state table"),
         ("size", f"{size(found.file_bytes)}, write-ahead log {size(found.wal_bytes)}"),
@@ -356,7 +357,9 @@ def _print_warnings(node: Inspected) -> None:
     """Print the reasons why a node's data may be out of date."""
     if node.recovered is not None:
         click.echo(f"{node.path} was itself recovered {describe_recovery(node.recovered)}.")
-    if node.removed:
+    if node.lacks_data:
+        click.echo(f"{node.path}: this node was new, and had received only a part of the cluster's data.")
+    elif node.removed:
         click.echo(f"{node.path}: this node was removed from its cluster, and has received nothing since.")
     elif node.identity.address not in node.members.voters:
         click.echo(f"{node.path}: as far as this node knew, it was not a voter: it may have been behind.")

@@ -157,6 +157,12 @@ class DictCopy(ABC):
         address nor its revision. A member loads its copy when it is opened."""
         return False
 
+    @property
+    @abstractmethod
+    def lacks_data(self) -> bool:
+        """Whether this is the copy of a new member that has yet to receive the cluster's data. Plain reads work, but
+        nothing may hand out such a copy as a whole. Valid once the copy may be read."""
+
     def await_copy(self, seconds: float | None = None) -> None:
         """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
 

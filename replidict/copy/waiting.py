@@ -25,7 +25,7 @@ from typing_extensions import override
 from replidict.copy.calls import Prepared, given_up, is_current, not_current, still_expiring, submit_read
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.proposals import Write
-from replidict.errors import NotCommitted, ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
 from replidict.machine import commands as cmd
 from replidict.runtime.threads import WaitLock, in_node_thread
 
@@ -123,6 +123,17 @@ class Waiter(ABC):
         """Like `until_readable`, but wait only if the copy `is_loading`."""
         if self.copy.is_loading:
             yield from self.until_readable(seconds)
+
+    def until_it_has_data(self, seconds: float) -> Steps[None]:
+        """Wait until a new member has caught up with its cluster. Raises `ReadTimeout` after `seconds`."""
+        try:
+            yield from self.read_barrier(seconds)
+        except ReadTimeout as error:
+            raise ReadTimeout(
+                f"this node is new, and has not received the cluster's data within {seconds:.3g} s, so its copy would "
+                f"be empty or incomplete. If the dict is large, call wait_ready() with more time. Otherwise check "
+                f"{self.copy.needed}"
+            ) from error
 
 
 class Pending:

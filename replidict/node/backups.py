@@ -20,7 +20,8 @@ from threading import get_ident
 
 from typing_extensions import override
 
-from replidict.errors import ReplidictError, StorageError, raise_copy
+from replidict.copy.waiting import Waiter, run
+from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import HelperThread, clock
@@ -45,6 +46,7 @@ from replidict.storage.snapshot import LookUp, Snapshot
 #    Only damage to the node's own file stops the node.
 # 5. If the node's files were lost, no second connection can open them. The node's thread then copies the database
 #    through its own connection, and the backup is made from that copy.
+# 6. A new member makes no backup until it has the cluster's data. An empty one would look intact.
 
 
 ROOM = 16 * 1024 * 1024
@@ -94,9 +96,9 @@ class Backups:
         file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
         """
         node = self._node
+        if not self.has_data:
+            self._await_data(target)
         self._prepare()
-        if node.newcomer is not None:
-            raise ReplidictError(f"{target}: no backup was made, because it would be empty. Check {node.needed}")
         identity = node.store.identity
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         origin = schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
@@ -111,6 +113,20 @@ class Backups:
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._end_if_damaged()
             raise not_made(target, error) from error
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the node has received the cluster's data (rule 6)."""
+        return self._node.loaded_at is not None
+
+    def _await_data(self, target: Path) -> None:
+        node = self._node
+        if node.newcomer is not None and node.failure is None:
+            raise ReplidictError(f"{target}: no backup was made, because it would be empty. Check {node.needed}")
+        try:
+            run(node, Waiter.until_it_has_data, node.timeout)
+        except ReadTimeout as error:
+            raise ReplidictError(f"{target}: no backup was made: {error}") from error
 
     @property
     def files_lost(self) -> bool:
@@ -266,7 +282,7 @@ class Automatic(HelperThread):
 
     def _make_due(self) -> None:
         while not self._stopping.wait(POLL_INTERVAL * (1 + random.random())):
-            if clock() >= self._not_before and not self._backups.files_lost and self._due():
+            if clock() >= self._not_before and self._backups.has_data and not self._backups.files_lost and self._due():
                 self._take()
 
     def _kept(self) -> list[tuple[int, Path]]:

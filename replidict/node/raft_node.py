@@ -100,6 +100,10 @@ class RaftNode(DictCopy, EngineListener):
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = -inf
         self._calls_seen = 0
+        self._discovers = bool(arguments.get("voter_count"))
+        self.loaded_at: int | None = None
+        """None while this is a new member that doesn't have the cluster's data yet. Then the index at which it got it,
+        or 0 if it had it when it was opened. A copy that is merely out of date is loaded: it may be the last one."""
         self.on_enter: Callable[[str], None] = lambda cluster_id: None
         """Called when the node becomes a member, before it connects to the others."""
         self.other_cluster: dict[str, float] = {}
@@ -227,8 +231,16 @@ class RaftNode(DictCopy, EngineListener):
             self.step()  # raises the level, unless this node holds it
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
+        if engine.state.last_applied >= max(self.store.joined_at, 1):
+            self.loaded_at = 0
         if self._is_as_new():
             self.show_copy()
+
+    @property
+    @override
+    def lacks_data(self) -> bool:
+        """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
+        return self.loaded_at is None and (self._discovers or self.store.joined_at > 0)
 
     @property
     def is_founder_alone(self) -> bool:
@@ -242,6 +254,16 @@ class RaftNode(DictCopy, EngineListener):
             self.engine.state.last_applied >= self._may_have_shown
             or self.engine.read_index.fresh_as_of > -inf
             or self.reads.ready
+        )
+
+    def _has_received_data(self) -> bool:
+        """Whether this copy includes what the cluster had when this node joined, or when it last heard from the leader.
+        A new leader's commit index may be too low, so the copy must also include an entry of its term."""
+        state, told = self.engine.state, self.engine.follower.leader_commit
+        if 0 < self.store.joined_at <= state.last_applied or self.reads.ready:
+            return True
+        return state.log.term_at(state.last_applied) == state.term > 0 and (
+            state.is_leader or state.last_applied >= told
         )
 
     @override
@@ -283,6 +305,8 @@ class RaftNode(DictCopy, EngineListener):
                 history.follow()
             if self.machine.coordination.leases.expiring or self.reads.ahead:
                 self._hide_expired()
+            if self.loaded_at is None and self._has_received_data():
+                self.loaded_at = engine.state.last_applied
             if not self.is_readable and self._is_as_new():
                 self.show_copy()
             if self.reads.confirmed:

@@ -315,6 +315,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """Whether the node is still deleting the rows of removed keys."""
     serves_urgent: bool = False
     """Whether the node understands `Renew` and side connections, which those before release 0.5.0 don't."""
+    loaded_at: int | None = 0
+    """A copy has the cluster's data from this index on. None if the node is a new member that doesn't have it yet."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):

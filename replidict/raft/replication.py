@@ -280,6 +280,8 @@ class Follower:
         )
         self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
         self._reassured_at = -inf  # when the last empty acknowledgement was sent (rule 3)
+        self.leader_commit = inf
+        """The commit index in the last `AppendEntries`, which may be beyond this node's log. Infinite before that."""
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
@@ -289,6 +291,7 @@ class Follower:
             return
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
+        self.leader_commit = message.commit_index
         state.listener.on_leader_time(message.clock)
         state.refuses_values, state.failure_tolerance = message.disk_full, message.failure_tolerance
         full = not state.store.has_room()

@@ -63,6 +63,7 @@ class RemoteCopy(DictCopy):
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []
         self.has_state = False
+        self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
         self.leases.renew_directly = link.renew
         self.withhold_copy()  # rule 4
 
@@ -84,6 +85,11 @@ class RemoteCopy(DictCopy):
     @override
     def is_loading(self) -> bool:
         return not self.is_readable
+
+    @property
+    @override
+    def lacks_data(self) -> bool:
+        return self._loaded_at is None or self.machine.applied_index < self._loaded_at
 
     @override
     def await_copy(self, seconds: float | None = None) -> None:
@@ -192,6 +198,8 @@ class RemoteCopy(DictCopy):
                 self._apply(first, commands)
             case msg.NodeStatus():
                 self.link.on_status(message)
+                if self._loaded_at is None:
+                    self._loaded_at = message.loaded_at
                 self._report()
                 self.proposals.waiting = True  # the route may have changed
             case msg.StateHeader():

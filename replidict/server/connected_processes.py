@@ -133,6 +133,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return msg.AttachRefused(f"its release of replidict can't serve release {message.release}: use the same")
         if process.release.level < node.machine.level:
             return msg.AttachRefused(too_old(process))
+        if node.loaded_at is None:
+            why = f"it is a new member, and has not received the cluster's data yet: check {node.needed}"
+            return msg.AttachRefused(why, try_again=True)
         if node.machine.level < CONNECT_LEVEL:
             why = (
                 f"connect needs feature level {CONNECT_LEVEL}, and its cluster has level {node.machine.level}, because "

@@ -286,7 +286,7 @@ class CopyFeed(ABC, Generic[Served]):
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
-        unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for
+        unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for, node.loaded_at
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
         if told == self._reported and now < self._report_at and expired in (0, self._expired):
@@ -315,6 +315,7 @@ class CopyFeed(ABC, Generic[Served]):
             expired=expired,
             frees_room=engine.forwarding.frees_room,
             serves_urgent=True,
+            loaded_at=None if node.lacks_data else node.loaded_at or 0,
         )
         self._announce(report)
 

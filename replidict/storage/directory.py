@@ -615,6 +615,7 @@ def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: Init
         "log_start": schema.LogStart(),
         "members": beginning.members,
         "pins": schema.Pins({}),
+        **({"joined_at": beginning.members.index} if beginning.members.index else {}),
     }
     schema.put_metadata(db, metadata if beginning.promises is None else metadata | {"promises": beginning.promises})
 

@@ -98,6 +98,14 @@ class Inspected:
     recovered: schema.Recovered | None
     """How this node's cluster was recovered after it had lost its quorum, or None if it was never recovered."""
 
+    joined_at: int
+    """How long the log was when this node joined, or 0 if that is not known."""
+
+    @property
+    def lacks_data(self) -> bool:
+        """Whether the node stopped before it had received what its cluster had when it joined."""
+        return self.last_index < self.joined_at
+
     @property
     def removed(self) -> bool:
         """Whether this node knows that it was removed for good."""
@@ -173,7 +181,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         first, last_index, last_term, committed, entries,
         written, sizes[0], sizes[1], level, machine.digested[1] or None, damage,
         read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
-        metadata.get("recovered"),
+        metadata.get("recovered"), metadata.get("joined_at", 0),
     )  # fmt: skip
 
 
@@ -346,6 +354,12 @@ class Survivors:
         for node in self.nodes:
             if node.damage is not None:
                 return StorageError(node.damage)
+            if not node.identity.cluster_id:
+                return ReplidictError(
+                    f"{node.path} has no data: its node was still waiting to found or join a cluster with --discover. "
+                    "Leave it out, and name only the directories of members. If no cluster was ever founded, nothing "
+                    "needs to be recovered: start the node again, and `replidict status` says what it is waiting for"
+                )
         if self.chosen.superseded is not None:
             return RemovedError(f"{self.chosen.path} must not be used again. {self.chosen.superseded}")
         seen: dict[str, Inspected] = {}
@@ -363,6 +377,11 @@ class Survivors:
                 )
             if (same := seen.setdefault(node.identity.node_id, node)) is not node:
                 return ReplidictError(f"{same.path} and {node.path} are copies of one node: leave one of them out")
+        if self.furthest.lacks_data and not self.furthest.last_index:
+            return ReplidictError(
+                f"{self.furthest.path} has no data: its node had joined the cluster, but stopped before it received "
+                "anything. Use the directory of an older member, or restore a backup"
+            )
         if not self.furthest.last_index:
             return ReplidictError(
                 f"{self.furthest.path} holds no log entry, so nothing can be recovered from it. If it is "
@@ -414,6 +433,7 @@ class Survivors:
             "vote": schema.Vote(term, None, chosen.vote.cuts),
             "members": schema.Members(index, alone.voters, [], alone.node_ids),
             "pins": schema.Pins({}),
+            "joined_at": 0,
         }
         with closing(connect(file, "fsync")) as db:
             try:

@@ -236,9 +236,11 @@ METADATA: dict[str, Any] = {
     "origin": Origin,
     "recovered": Recovered,
     "promises": Promises,
+    "joined_at": int,
 }
 """The rows that `fact` may have, and their types. Only a backup has an `origin`, and only the founder of a recovered
-cluster has `recovered` (see `offline`). Only a node that is not a member yet has `promises`."""
+cluster has `recovered` (see `offline`). Only a node that is not a member yet has `promises`. Only a node that has
+joined a running cluster has `joined_at`, the index of a configuration that includes it."""
 
 
 def metadata_rows(db: sqlite3.Connection, database: str = "main") -> Generator[tuple[str, bytes]]:

@@ -95,7 +95,7 @@ class Store:
             self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
             self.format = FileFormat(connection)
             metadata = schema.read_metadata(schema.metadata_rows(connection))
-            if missing := schema.METADATA.keys() - {"origin", "recovered", "promises"} - metadata.keys():
+            if missing := schema.METADATA.keys() - {"origin", "recovered", "promises", "joined_at"} - metadata.keys():
                 raise self.broken(f"it lacks the facts {sorted(missing)}")
             self.identity: schema.Identity = metadata["identity"]
             self._vote: schema.Vote = metadata["vote"]
@@ -105,6 +105,8 @@ class Store:
             self.pins: dict[str, str] = metadata["pins"].node_ids
             """The node ids of the members that this node has seen so far, by address."""
             self.recovered: schema.Recovered | None = metadata.get("recovered")
+            self.joined_at: int = metadata.get("joined_at", 0)
+            """How long the log was when this node joined. 0 for a founder, and for a node that joined before 0.5.0."""
             self.promises: Promises | None = metadata.get("promises")
             """None once the node is a member."""
             if (self.promises is None) != bool(self.identity.cluster_id):
@@ -189,9 +191,9 @@ class Store:
     def enter(self, identity: schema.Identity, members: schema.Members) -> None:
         """Write that this node has become a member of a cluster."""
         with self._write(), self._transaction():
-            self._put_metadata(identity=identity, members=members)
+            self._put_metadata(identity=identity, members=members, joined_at=members.index)
             self._db.execute("DELETE FROM fact WHERE name = 'promises'")
-        self.identity, self.members, self.promises = identity, members, None
+        self.identity, self.members, self.promises, self.joined_at = identity, members, None, members.index
 
     # -- writing --------------------------------------------------------------------------------------------------
 
