@@ -4,11 +4,13 @@ Rules:
 
 1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command and its descendants
    get SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, they get SIGKILL.
-2. The lock is released only after all of them have ended. Processes that outlive the command get SIGTERM, and SIGKILL a
-   second later. Only a daemon, which has a session of its own, may outlive a command that ends normally: one that exits
-   by itself, and was not told to stop.
-3. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
+2. The lock is released only after all of them have ended. Those that got SIGTERM together with the command may take as
+   long as the command may. Others that outlive it get SIGTERM, and SIGKILL a second later.
+3. Only a daemon, which has a session of its own, may outlive a command that ends normally: one that exits by itself,
+   and was not told to stop. A process that was started just before has a second to become a daemon.
+4. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
    exit status is then `LOST`.
+5. After Ctrl-C, this process releases the lock and dies of SIGINT. Otherwise, a calling shell script would continue.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ SHORTEST_TTL = 0.1
 """With a shorter ttl, a lock may expire each time before the command can start."""
 
 LEFTOVER_SECONDS = 1.0
-"""How long processes that outlive the command have to end (rule 2)."""
+"""How long processes that outlive the command have before they get the next signal (rules 2 and 3)."""
 
 CONFIRM_SECONDS = 3.0
 """After a wait in vain, how long a majority has to confirm that somebody else holds the lock."""
@@ -100,6 +102,7 @@ def lock(
     info = os.fsencode(os.path.basename(command[0])).decode(errors="replace")[:100]  # arguments may be secret
     lock_spec(name, ttl, shared, info)  # check the arguments before connecting
     with (
+        _dying_if_interrupted(),
         _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
         closing(ProcessGroup()) as group,
         _connect(nodes_of(node), timeout, protection) as d,
@@ -116,6 +119,8 @@ def lock(
             wanted.release()
         except LockLost as error:
             raise Failure(f"{error}. The command has exited with status {status}", LOST) from error
+    if group.was_interrupted:
+        _die_of_sigint(with_job=group.was_interrupted_by_terminal)
     raise click.exceptions.Exit(status)
 
 
@@ -144,6 +149,22 @@ def _handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Itera
 def _give_up(number: int) -> None:
     """Exit through an exception, so that the request for the lock is withdrawn and doesn't hold up others."""
     raise SystemExit(128 + number)
+
+
+@contextmanager
+def _dying_if_interrupted() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        _die_of_sigint(with_job=False)
+        raise
+
+
+def _die_of_sigint(*, with_job: bool) -> None:
+    """Follow rule 5. `with_job` also signals this process's group, which has missed Ctrl-C if the command had the
+    terminal. Returns if the signal is blocked, or if this is the first process of a container."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    os.kill(0 if with_job else os.getpid(), signal.SIGINT)
 
 
 def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: float) -> Held:
@@ -206,26 +227,26 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
     """Follow the rules until the command has ended, and return its exit status as a shell reports it."""
     if sys.platform == "win32":
         raise NotImplementedError
-    was_terminated, was_told_to_stop, leftovers_until = False, False, inf
+    was_terminated = was_told_to_stop = False
+    for_leftovers: Iterator[int] | None = None
     while True:
         held.check()
         exited = group.poll()
         group.follow_stop(partial(is_held, held))
         renewed = renewed_at(held)
         group.kill_at(renewed + KILL_AT * ttl)
-        if exited is not None:
-            leftovers = signal.SIGTERM if leftovers_until == inf else 0 if clock() < leftovers_until else signal.SIGKILL
-            leftovers_until = min(leftovers_until, clock() + LEFTOVER_SECONDS)
+        if exited is not None and (for_leftovers or not group.is_terminating()):
             is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
-            if not group.send_to_all(leftovers, daemons=not is_normal) or clock() > leftovers_until + LEFTOVER_SECONDS:
+            for_leftovers = for_leftovers or _signals_for_leftovers(is_normal)
+            if (due := next(for_leftovers, None)) is None or not group.send_to_all(due, daemons=not is_normal):
                 break
         elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
-            was_terminated = group.send_to_all(signal.SIGTERM)
+            was_terminated = group.terminate()
         with suppress(Empty):
             number = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
             was_told_to_stop |= number.name in STOPPING
             if number == signal.SIGTERM:  # a script's trap has to wait for its current step, even one under `timeout`
-                group.send_to_all(number)
+                group.terminate()
             elif number != signal.SIGCHLD:
                 group.send(number)
     held.check()
@@ -239,6 +260,17 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
             LOST,
         )
     return _as_in_a_shell(exited)
+
+
+def _signals_for_leftovers(is_normal: bool) -> Iterator[int]:
+    """Yield the signal that is due for the processes that outlive the command, or 0 if none is (rules 2 and 3)."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    for number in [0] * is_normal + [signal.SIGTERM, signal.SIGKILL]:
+        until = clock() + LEFTOVER_SECONDS
+        yield number
+        while clock() < until:
+            yield number if number == signal.SIGKILL else 0
 
 
 def _as_in_a_shell(status: int) -> int:

@@ -26,7 +26,7 @@ from pathlib import Path
 import click
 
 from replidict.command import watchdog
-from replidict.command.watchdog import adopt_orphans, descendants, give_terminal, kill, kill_descendants
+from replidict.command.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
 
 assert sys.platform != "win32"
 
@@ -50,7 +50,8 @@ class ProcessGroup:
         self._status: int | None = None
         self._deadline = 0.0
         self._stopped_by: int | None = None
-        self._is_gone = self._spares_daemons = False
+        self._is_gone = self._spares_daemons = self._has_sent_sigint = self._ended_with_terminal = False
+        self._terminated: set[int] = set()
         with ExitStack() as stack:
             self._terminal: int | None = None
             with suppress(OSError):  # there is no terminal
@@ -91,6 +92,7 @@ class ProcessGroup:
 
     def send(self, number: int) -> bool:
         """Send a signal to the command's process group. Returns False if it is empty."""
+        self._has_sent_sigint |= number == signal.SIGINT
         if self._leader and not self._is_gone:
             if kill(-self._leader, number):
                 return True
@@ -102,14 +104,34 @@ class ProcessGroup:
         are left out. Returns False if nobody got it."""
         if not self._has_descendants:
             return self.send(number)
-        root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
-        found = [
-            each
-            for each in descendants(root, self._strangers)
-            if each.is_alive and (daemons or each.session == os.getsid(0))
-        ]
+        found = [each for each in self._living() if daemons or each.session == os.getsid(0)]
         reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
         return sum(kill(each.pid, number) for each in found if each.group != self._leader) > 0 or reached
+
+    def terminate(self) -> bool:
+        """Send SIGTERM to the command and its descendants. Returns False if nobody got it."""
+        self._terminated = {each.pid for each in self._living()} if self._has_descendants else {self._leader}
+        return self.send_to_all(signal.SIGTERM)
+
+    def is_terminating(self) -> bool:
+        """Whether any process that `terminate` has signalled is still running."""
+        if not self._terminated:
+            return False
+        return any(each.pid in self._terminated for each in self._living()) if self._has_descendants else self.send(0)
+
+    def _living(self) -> list[Process]:
+        root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
+        return [each for each in descendants(root, self._strangers) if each.is_alive]
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether SIGINT has killed the command."""
+        return self._status == -signal.SIGINT
+
+    @property
+    def was_interrupted_by_terminal(self) -> bool:
+        """Whether that signal seems to have come from the terminal. This is known only after `close`."""
+        return self.was_interrupted and self._ended_with_terminal and not self._has_sent_sigint
 
     def poll(self) -> int | None:
         """Return the command's exit status, or None if it has not ended. As in `subprocess`, a negative status is a
@@ -161,7 +183,7 @@ class ProcessGroup:
             self.send(signal.SIGKILL)
             if self._has_descendants:
                 kill_descendants(self._strangers)
-        self._take_terminal_back()
+        self._ended_with_terminal = self._take_terminal_back()
 
     def _order(self, message: object) -> None:
         self._watchdog.send_signal(signal.SIGCONT)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.command.lock import LEFTOVER_SECONDS
 from replidict.runtime.threads import clock
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
 from tests.support.command import run
@@ -144,6 +145,20 @@ def test_the_group_dies_with_replidict(d, start):
     wait_until_gone(pids)
 
 
+def test_a_step_may_clean_up_after_sigterm(d, start):
+    """SIGTERM ends the script at once. Its step gets no second signal, and keeps the lock for as long as it needs."""
+    step = f"""if True:
+        import signal, subprocess
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        print("ready", flush=True)
+        signal.sigwait([signal.SIGTERM])
+        print(subprocess.call(["sleep", "{1.5 * LEFTOVER_SECONDS}"]), signal.sigpending(), flush=True)"""
+    process = start(d, ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", step])
+    assert process.stdout.readline() == "ready\n"
+    process.terminate()
+    assert (process.wait(60), process.stdout.read()) == (143, "0 set()\n")
+
+
 def parent_of(pid):
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
@@ -188,6 +203,14 @@ def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
     assert process.wait(60) == 0 and state_of(daemon) != "Z"
     os.kill(int(daemon), signal.SIGKILL)
     assert [state_of(pid) for pid in others] == ["Z"] * 3
+
+
+def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
+    """The last line of a script starts a daemon, which gets its own session only after the script has ended."""
+    monkeypatch.setattr("replidict.command.lock.LEFTOVER_SECONDS", 60.0)
+    script = f"(while kill -0 $$; do sleep 0.05; done; sleep 0.2; exec setsid touch {tmp_path}/started) 2> /dev/null &"
+    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 0
+    wait_until((tmp_path / "started").exists, "the daemon runs")
 
 
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
@@ -276,7 +299,7 @@ def test_a_paused_replidict(d, start):
     assert process.wait(60) == 76
 
 
-def test_a_terminal(d):
+def test_a_terminal(d, tmp_path):
     """In an interactive shell, the command reads the terminal, also in a pipeline, and Ctrl-Z, `fg` and Ctrl-C work."""
     import pty
 
@@ -307,6 +330,17 @@ def test_a_terminal(d):
             assert not d.locks()
         send(f"sh -c '{COMMAND} lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
         send("three\n", "back-three")
+        (script := tmp_path / "script").write_text(f"{echo}; echo next step")
+        send(f"bash {script}\n", "ready0")
+        send("\x03", "prompt> ")
+        send("echo status-$?\n", "status-130")  # Ctrl-C has ended the calling script, too
+        assert not d.locks()
+        with d.lock("job"):
+            send(f"bash {script}\n")
+            wait_until(lambda: d.locks()[0].waiters == 1, "it waits for the lock")
+            send("\x03", "prompt> ")
+            send("echo status-$?\n", "status-130")
+            assert d.locks()[0].waiters == 0
     finally:
         os.close(ours)
         shell.kill()
