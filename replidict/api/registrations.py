@@ -9,13 +9,15 @@ Rules:
 3. A write whose outcome is unknown is repeated at once. If the cluster refuses a write, the previous value is restored
    in this object. If the key is missing then, it is written again after the next renewal of the lease.
 4. The key is checked after each renewal. If somebody else has taken it over, and it has vanished since, it is added
-   again. If it was simply deleted, it stays deleted until the next update or outage.
+   again. If it was simply deleted, it stays deleted until the next update or outage. The watch history tells what has
+   happened between two checks. If it doesn't reach back that far, the key is added again.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any, Generic, Self
 
 from replidict.api.core import DictCore, Unpicklable, V
@@ -24,7 +26,9 @@ from replidict.copy.dict_copy import OF_PARENT
 from replidict.copy.leases import HeldLease
 from replidict.copy.proposals import Write, result_of
 from replidict.copy.waiting import Pending, Steps, Waiter, run
+from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import (
+    HistoryLost,
     LeaseLost,
     NotCommitted,
     OutcomeUnknown,
@@ -34,6 +38,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine import commands as cmd
+from replidict.machine.equality import canonical_key
 from replidict.operations.arguments import ttl_of
 from replidict.operations.operations import PLAIN, Modifiers
 from replidict.options import Seconds
@@ -64,6 +69,7 @@ class _Keeper:
         self._stored: Prepared | None = None
         self._stored_with: HeldLease | None = None
         self._writing = self._is_taken_over = False
+        self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
         self._updates: list[_Update] = []
         self.closed = False
 
@@ -125,12 +131,30 @@ class _Keeper:
                 return
             elif self._updates or self._stored_with is not lease:
                 self._write(self._latest, lease)
-            elif self._exists():
-                self._is_taken_over = not self._copy.lease_has_keys(lease.id)
-            elif self._is_taken_over:
+            elif self._has_vanished_after_takeover(lease):
                 self._write(self._latest, lease, if_absent=True)
         except ReplidictError as error:
             self._finish(error)
+
+    def _has_vanished_after_takeover(self, lease: HeldLease) -> bool:
+        """Check the key (rule 4)."""
+        if self._exists():
+            self._seen_at, self._is_taken_over = self._copy.revision, not self._copy.lease_has_keys(lease.id)
+            return False
+        if self._seen_at is not None:
+            self._is_taken_over = self._is_taken_over or self._may_have_been_set(self._seen_at)
+            self._seen_at = None
+        return self._is_taken_over
+
+    def _may_have_been_set(self, since: int) -> bool:
+        interest = Interest(key=frozenset([canonical_key(self._keyspace.encode(self._key))]))
+        try:
+            with closing(Cursor(self._copy.history, interest, lambda: None, since)) as cursor:
+                while (found := cursor.read()) and all(change.value is None for change in found.changes):
+                    cursor.passed(found)
+                return found is not None
+        except HistoryLost:
+            return True
 
     def _ask(self) -> None:
         def answered() -> None:
@@ -165,6 +189,7 @@ class _Keeper:
                 return
             else:
                 self._stored, self._stored_with, self._is_taken_over = put, lease, result is False
+                self._seen_at = self._copy.revision
                 self._finish(None, served)
             self._advance_soon()
 

@@ -93,6 +93,16 @@ def test_a_key_that_somebody_else_removes(d):
         assert "key" not in d
 
 
+@pytest.mark.parametrize("is_in_history", [True, False])
+def test_a_replacement_that_exits_between_two_checks(d, is_in_history):
+    with d.register("key", "old", ttl=2):
+        d.register("key", "new").close()
+        if not is_in_history:
+            copy_of(d).history._most_entries = 1
+            d.update(a=1, b=2)
+        wait_until(lambda: d.get("key") == "old", "the key is back")
+
+
 def test_an_old_value_never_overwrites_a_newer_one(d):
     """Updates that race with the loss of the lease are stored in order."""
     with d.register("key", 0) as registration, d.watch("key") as watch, ThreadPoolExecutor(1) as pool:
