@@ -9,10 +9,20 @@ fail() {
     exit 1
 }
 case "${1:--}" in -*) fail "usage: secrets.sh DIRECTORY NAME..." ;; esac
-umask 077
-mkdir -p "$1"
-cd "$1"
+directory=$1
 shift
+for name; do
+    case "$name" in
+        *]*) ;;
+        *:*:*) continue ;; # IPv6
+        *:*) ;;
+        *) continue ;;
+    esac
+    fail "$name is not a host name or an IP address: give it without a port, and without brackets"
+done
+umask 077
+mkdir -p "$directory"
+cd "$directory"
 key="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
 if [ ! -s ca.pem ]; then

@@ -107,11 +107,15 @@ def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("name", "check"), [("10.0.0.1", "ip"), ("fd00::1", "ip"), ("1.example", "hostname")])
 def test_a_certificate_is_valid_for_its_name_or_address(tmp_path: Path, name: str, check: str) -> None:
-    """An address with a port is refused."""
     assert make_secrets(tmp_path, name).returncode == 0
     verify = ["openssl", "verify", "-CAfile", "ca.pem", f"-verify_{check}", name, f"{name}.pem"]
     assert subprocess.run(verify, cwd=tmp_path, capture_output=True).returncode == 0
-    assert make_secrets(tmp_path, "10.0.0.1:7000").returncode != 0
+
+
+@pytest.mark.parametrize("name", ["10.0.0.1:7000", "host:7000", "[fd00::1]:7000"])
+def test_a_name_with_a_port_is_refused(tmp_path: Path, name: str) -> None:
+    refused = make_secrets(tmp_path, name)
+    assert refused.returncode == 1 and "without a port" in refused.stderr and not any(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("gone", ["ca.pem", "node.key"])
