@@ -6,7 +6,7 @@ import random
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
@@ -423,13 +423,15 @@ def follow(
     prefix: str | None,
     after: int | None,
     moved: Callable[[str, str], object],
+    addresses: Sequence[str] = (),
 ) -> Iterator[Seen]:
     """Watch for changes, and yield them as they happen. The first `Seen` has no events, only the revision at which the
     watch begins.
 
     `connect()` returns a client for the first node, and `connect(address)` one for another node. If the connection is
     lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
-    is called with the reason and the new address. The same happens if the node is cut off or far behind.
+    is called with the reason and the new address. The same happens if the node is cut off or far behind. The
+    `addresses` that the user has given are tried as well as those that the members report.
 
     Raises `HistoryLost` if the node no longer has the next changes. If reconnecting fails, raises `SecurityError` if
     any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
@@ -447,10 +449,13 @@ def follow(
             raise UnreachableError(f"{address} belongs to another cluster")
         return found
 
+    def candidates() -> list[str]:
+        return [each for each in dict.fromkeys([*addresses, *members]) if each != client.address]
+
     def check() -> None:
         nonlocal check_at
-        if members and clock() >= check_at:
-            if not client.is_current(2 * CURRENT_WITHIN) and (better := _current_one(connect_to, members)):
+        if clock() >= check_at and (nodes := candidates()):
+            if not client.is_current(2 * CURRENT_WITHIN) and (better := _current_one(connect_to, nodes)):
                 raise _BetterNode(better)
             check_at = clock() + CHECK_EVERY
 
@@ -471,7 +476,7 @@ def follow(
             except ReplidictError as error:
                 if not client.lost:
                     raise
-                nodes = list(dict.fromkeys([*members, client.address, given]))
+                nodes = list(dict.fromkeys([*candidates(), client.address, given]))
                 why, following = str(error), _reconnect(connect_to, nodes, client.timeout, error)
         client, check_at = following, clock() + CHECK_EVERY
         moved(why, client.address)

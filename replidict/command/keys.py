@@ -25,7 +25,7 @@ from replidict.command.literals import (
     shown,
     utf8,
 )
-from replidict.command.options import Seconds, as_json_option, asking, reaching, unknown_if_interrupted
+from replidict.command.options import Seconds, as_json_option, asking, nodes_of, reaching, unknown_if_interrupted
 from replidict.command.output import Failure, counted, is_terminal, print_json, print_result
 from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine.codec import decode, decode_key, encode, encode_key, value_of
@@ -371,7 +371,8 @@ def watch(
     start = (key or prefix or "").rstrip("*")
     hint_at_prefix(key or prefix, f"--prefix {start}")
     name = None if key is None else encode_key(read(key, literal_key))
-    for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved):
+    given = nodes_of(click.get_current_context().params["node"])
+    for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
         if not as_json:
             _print(revision, events, literal)
         elif events:

@@ -204,6 +204,25 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
             next(changes), next(changes)
 
 
+def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Behind tunnels, the addresses that the members report are useless, but the others in `--node` work."""
+    monkeypatch.setattr("replidict.client._others", lambda client, known: [])
+
+    def print_and_fail_over(revision, events, literal):
+        if events:
+            raise SystemExit(42)
+        if first.status().role != "stopped":
+            first.close()
+            second["k"] = 1
+
+    monkeypatch.setattr("replidict.command.keys._print", print_and_fail_over)
+    with cluster(tmp_path, timeout=60) as nodes:
+        leader = leader_of(nodes)
+        first, second = [node for node in nodes if node is not leader]
+        done = run(f"{address(first)},{address(second)}", "watch")
+    assert done.exit_code == 42, done.output
+
+
 def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:
     """If the node is gone and the other members refuse the client's credentials, the error gives that reason."""
     with cluster(tmp_path, 1) as nodes:
