@@ -294,6 +294,8 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
     async def main(a: Async) -> None:
         with pytest.raises(NotCommitted, match=r"no leader could be reached within 0\.05 s"):
             await a.set("x", 1, timeout=0.05)
+        with pytest.raises(NotCommitted, match=r"within 0\.07 s"):
+            await a.break_lock("l", token=1, timeout=0.07)
         with pytest.raises(ReadTimeout, match=r"within 0\.05 s"):
             await a.get("x", linearizable=True, timeout=0.05)
         with pytest.raises(ReadTimeout, match="no time was left to ask a majority"):
