@@ -247,10 +247,10 @@ class Operations(Generic[K, V]):
         return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
 
     def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
-        """Return a write that stores a value without reading the key, so it keeps no unknown fields."""
+        """Return a write that stores a value unconditionally. It keeps only the unknown fields that this copy has."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
-        if self._values.warns_of_unknown:
-            self._values.over(self._keyspace.peek(key), data, key)
+        if self._values.converter is not None:
+            data = self._values.over(self._keyspace.peek(key), data, key)
         operation: cmd.Operation = cmd.Put(encoded, data)
         if modifiers.keep_ttl:
             operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)

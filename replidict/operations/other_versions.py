@@ -6,19 +6,24 @@ a class, and for which.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from itertools import product
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from replidict.operations.plain_data import FACTORY, aliases_of, defaults_of, field_names, parts, without_root
-
-_NESTED: Final = frozenset({dict, list, tuple})
-
-COMPARISONS_MAX: Final = 100_000
-"""If more comparisons would be needed to pair the changed items of a list, they are paired by position."""
+from replidict.operations.list_items import ListItem, paired
+from replidict.operations.plain_data import (
+    FACTORY,
+    NESTED,
+    alias_paths,
+    aliases_of,
+    by_names,
+    defaults_of,
+    field_names,
+    parts,
+    without_root,
+)
 
 UNREADABLE: Final = object()
 """Stands for the value of stored data that does not fit the type."""
@@ -36,7 +41,7 @@ class Unknown(NamedTuple):
     data: Any
     """What is stored in the field."""
     record: Any
-    """The dict or list in the new plain data that lacks the field."""
+    """The dict or list in the new plain data that lacks the field, or None if it is unclear which one that is."""
 
     def keep(self) -> None:
         """Add the field to the new plain data."""
@@ -50,19 +55,22 @@ class Unknown(NamedTuple):
         del self.record[-1 if isinstance(self.record, list) else self.name]
 
 
-def may_have_more(stored: Any, data: Any) -> bool:
-    """Whether `stored` has a key or an item that `data` lacks. If not, `unknown_fields` need not be called."""
+def may_have_more(stored: Any, data: Any, in_order: bool) -> bool:
+    """Whether `stored` has a key or an item that `data` lacks. If not, `unknown_fields` need not be called. With
+    `in_order`, the items of a list are assumed to be where they were, which is faster but can miss a field."""
     if type(stored) is dict:
         if type(data) is not dict:
             return False
         if not stored.keys() <= data.keys():
             return True
-        return any(may_have_more(item, data[key]) for key, item in stored.items() if type(item) in _NESTED)
-    if type(stored) not in _NESTED or type(data) not in (list, tuple):
+        return any(may_have_more(item, data[key], in_order) for key, item in stored.items() if type(item) in NESTED)
+    if type(stored) not in NESTED or type(data) not in (list, tuple):
         return False
     if len(stored) > len(data):
         return True
-    return not _NESTED.isdisjoint(map(type, stored)) and any(map(may_have_more, stored, data))
+    if NESTED.isdisjoint(map(type, stored)):
+        return False
+    return any(map(may_have_more, stored, data, repeat(True))) if in_order else bool(stored != data)
 
 
 def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unknown]:
@@ -73,33 +81,71 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     """
     old, new = without_root(old), without_root(new)
     kind: Any = type(new)
-    if type(stored) not in _NESTED or type(data) not in _NESTED or isinstance(stored, dict) != isinstance(data, dict):
+    if type(stored) not in NESTED or type(data) not in NESTED or isinstance(stored, dict) != isinstance(data, dict):
         return
     if old is not UNREADABLE and type(old) is not kind:
         return
-    names, steps = field_names(kind), None
-    if isinstance(stored, dict):
-        if names is not None:
-            known = {*names, *(alias for _, alias in aliases_of(kind))}
-            stored = _by_names(kind, stored)
-        elif isinstance(old, Mapping) and old.keys() < stored.keys():  # a `TypedDict`, which ignores unknown keys
-            known = set(old)
-        else:
-            known = set(stored)
-            if isinstance(old, Mapping) and isinstance(new, Mapping):  # 7 and "7" may be the same key
-                was, now = _stored_keys(old, stored), _stored_keys(new, data)
-                steps = [(was[key], now[key]) for key in now if key in was]
-        for name in [name for name in stored if name not in known and name not in data]:
-            yield Unknown(kind, name, stored[name], data)
-    elif names is not None:
-        for position in range(len(data), len(stored)):
-            yield Unknown(kind, position, stored[position], data)
-    elif not _NESTED.isdisjoint(map(type, stored)):
-        steps = _paired(stored, data)
+    for name, field in _not_known(kind, old, stored):
+        if name >= len(data) if isinstance(data, list | tuple) else name not in data:
+            yield Unknown(kind, name, field, data)
+    stored = by_names(kind, stored) if isinstance(stored, dict) else stored
     olds, news = parts(old, stored), parts(new, data)
-    for before, after in [(step, step) for step in news] if steps is None else steps:
-        if after in news and (before in stored if isinstance(stored, dict) else before < len(stored)):
-            yield from unknown_fields(olds.get(before, UNREADABLE), stored[before], news[after], data[after])
+    steps = {step: step for step in news}
+    if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
+        was, now = _stored_keys(old, stored), _stored_keys(new, data)
+        steps = {was[key]: now[key] for key in now if key in was}
+    elif _is_list_of_records(new, stored):
+        any_new = next(iter(news.values()), UNREADABLE)
+        before = [ListItem(olds.get(position, any_new), item) for position, item in enumerate(stored)]
+        steps, unclear = paired(before, [ListItem(news.get(at, any_new), item) for at, item in enumerate(data)])
+        for position in unclear:
+            yield from _homeless(*before[position])
+    for source, target in steps.items():
+        if target in news and (source in stored if isinstance(stored, dict) else source < len(stored)):
+            yield from unknown_fields(olds.get(source, UNREADABLE), stored[source], news[target], data[target])
+
+
+def _is_list_of_records(value: Any, stored: Any) -> bool:
+    """Whether this is a list or set whose items may have moved, and may have fields. In a tuple such as
+    `tuple[Line, int]`, each item has its place."""
+    kind: Any = type(value)
+    if isinstance(stored, dict) or field_names(kind) is not None or NESTED.isdisjoint(map(type, stored)):
+        return False
+    return not (kind is tuple and 1 < len(stored) == len(value) == len(set(map(type, value))))
+
+
+def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:
+    """Return the name and the data of each field of a record that its class doesn't know."""
+    names = field_names(kind)
+    if not isinstance(stored, dict):
+        is_tagged = getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None
+        return [] if names is None else list(enumerate(stored))[len(names) + is_tagged :]
+    if names is not None:
+        for _, path in alias_paths(kind):
+            stored = _without(path, stored)
+        return [(name, field) for name, field in stored.items() if name not in names]
+    is_typed_dict = isinstance(old, Mapping) and old.keys() < stored.keys()  # it has ignored the unknown keys
+    return [(name, field) for name, field in stored.items() if is_typed_dict and name not in old]
+
+
+def _without(path: list[Any], data: Any) -> Any:
+    """Return plain data without the entry at this path, and without the dicts that contained nothing else."""
+    step, *rest = path
+    if not isinstance(data, dict) or step not in data:
+        return data
+    others = {key: item for key, item in data.items() if key != step}
+    return data | {step: left} if rest and (left := _without(rest, data[step])) else others
+
+
+def _homeless(value: Any, stored: Any) -> Iterator[Unknown]:
+    """Yield all unknown fields in an item for which no place was found in the new list."""
+    value = without_root(value)
+    kind: Any = type(value)
+    if type(stored) in NESTED:
+        yield from (Unknown(kind, name, field, None) for name, field in _not_known(kind, value, stored))
+        stored = by_names(kind, stored) if isinstance(stored, dict) else stored
+        for step, part in parts(value, stored).items():
+            yield from _homeless(part, stored[step])
 
 
 def _stored_keys(value: Mapping[Any, Any], data: dict[Any, Any]) -> dict[Any, Any]:
@@ -108,75 +154,26 @@ def _stored_keys(value: Mapping[Any, Any], data: dict[Any, Any]) -> dict[Any, An
     return dict(zip(value, data if were_converted else value, strict=True))
 
 
-def _by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
-    """Return a record that also has each field under its own name, if it was stored under an alias."""
-    return {
-        name: stored[alias]
-        for name, alias in aliases_of(kind)
-        if alias in stored and not hasattr(kind.__pydantic_fields__[name].validation_alias, "path")
-    } | stored
-
-
-def _paired(stored: Any, data: Any) -> list[tuple[int, int]]:
-    """Return the old and the new position of each item that is still in a list, which may have been reordered.
-
-    Unchanged items are paired first, and then those that have the most fields in common. Items with nothing in common
-    are paired only if they are at the same position, and the list has kept its length.
-    """
-    names = set(_keys_in(data))
-    olds = [_only(names, item) for item in stored]
-    unchanged = defaultdict[str, deque[int]](deque)
-    for position, item in enumerate(olds):
-        unchanged[repr(item)].append(position)
-    found = {same.popleft(): position for position, item in enumerate(data) if (same := unchanged[repr(item)])}
-    left, free = sorted(set(range(len(olds))) - found.keys()), set(range(len(data))) - set(found.values())
-    few = len(left) * len(free) <= COMPARISONS_MAX
-    candidates = product(left, free) if few else zip(left, sorted(free), strict=False)
-    ranked = sorted((-_in_common(olds[old], data[new]), abs(old - new), old, new) for old, new in candidates)
-    for common, distance, old, new in ranked:
-        if old not in found and new in free and (common or (not distance and len(olds) == len(data))):
-            found[old] = new
-            free.remove(new)
-    return list(found.items())
-
-
 def dicts_in(data: Any) -> Iterator[dict[Any, Any]]:
     """Yield every dict in plain data."""
-    pending = [data] if type(data) in _NESTED else []
+    pending = [data] if type(data) in NESTED else []
     for each in pending:
         if type(each) is dict:
             yield each
-        pending += [item for item in (each.values() if type(each) is dict else each) if type(item) in _NESTED]
-
-
-def _keys_in(data: Any) -> Iterator[Any]:
-    return (key for each in dicts_in(data) for key in each)
-
-
-def _only(names: set[Any], data: Any) -> Any:
-    """Return plain data without the keys that are not in `names`."""
-    if type(data) is dict:
-        return {key: _only(names, item) for key, item in data.items() if key in names}
-    return type(data)(_only(names, item) for item in data) if type(data) in _NESTED else data
-
-
-def _in_common(one: Any, other: Any) -> float:
-    """Return the number of equal fields or items. A nested one that is partly equal counts half."""
-    if type(one) is not type(other) or type(one) not in _NESTED:
-        return 0
-    pairs = ((one[key], other[key]) for key in one if key in other) if type(one) is dict else zip(one, other)  # noqa: B905 -- the lengths may differ
-    return sum(left == right or bool(_in_common(left, right)) / 2 for left, right in pairs)
+        pending += [item for item in (each.values() if type(each) is dict else each) if type(item) in NESTED]
 
 
 # -- renamed and added fields -----------------------------------------------------------------------------------------
 
 
 def drop_aliases(value: Any, data: Any) -> None:
-    """Remove from `data` the alias of each field that it also has under the field's own name."""
+    """Remove from `data` the alias of each field that it also has under the field's own name. A key stays if
+    another field needs it, as the first key of its `AliasPath`."""
     kind: Any = type(without_root(value))
     if isinstance(data, dict):
-        for name, alias in aliases_of(kind):
-            if name in data:
+        needed = {alias for name, alias in aliases_of(kind) if name not in data}
+        for _, alias in aliases_of(kind):
+            if alias not in needed:
                 data.pop(alias, None)
     for step, part in parts(value, data).items():
         drop_aliases(part, data[step])
@@ -187,7 +184,7 @@ def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
     `other`."""
     value, other = without_root(value), without_root(other)
     kind: Any = type(value)
-    if type(value) is not type(other) or type(data) not in _NESTED:
+    if type(value) is not type(other) or type(data) not in NESTED:
         return
     mine, others = parts(value, data), parts(other, other_data)
     if (names := field_names(kind)) is not None:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Hashable, Mapping, Set
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, reduce
+from operator import getitem
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -27,6 +28,8 @@ SCALARS: Final = frozenset(
     {NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID, dt.datetime, dt.date, dt.time, dt.timedelta}
 )
 SEQUENCES: Final = (list, tuple, deque)
+NESTED: Final = frozenset({dict, list, tuple})
+"""The classes of plain data that can contain an object with named fields."""
 
 FACTORY: Final = object()
 """Stands for a default that a factory makes."""
@@ -195,11 +198,26 @@ def parts(value: Any, data: Any) -> dict[Any, Any]:
 
 @lru_cache(maxsize=1024)
 def aliases_of(kind: Any) -> list[tuple[str, str]]:
-    """Return the name of each field of a pydantic class with each other key under which the field can be read."""
+    """Like `alias_paths`, but with only the first key of each path."""
+    return [(name, path[0]) for name, path in alias_paths(kind)]
+
+
+@lru_cache(maxsize=1024)
+def alias_paths(kind: Any) -> list[tuple[str, list[Any]]]:
+    """Return the name of each field of a pydantic class with each other path of keys under which it can be read."""
     fields = kind.__pydantic_fields__ if is_model(kind) else {}
     return [
-        (name, key)
+        (name, path)
         for name, field in fields.items()
         for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
-        if isinstance(key := getattr(alias, "path", [alias])[0], str) and key not in fields
+        if isinstance((path := getattr(alias, "path", [alias]))[0], str) and path[0] not in fields
     ]
+
+
+def by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a record that also has each field under its own name, if it was stored under an alias."""
+    found: dict[Any, Any] = {}
+    for name, path in alias_paths(kind):
+        with suppress(LookupError, TypeError):
+            found.setdefault(name, reduce(getitem, path, stored))
+    return found | stored

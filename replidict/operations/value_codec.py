@@ -174,7 +174,7 @@ class TypedCodec(ValueCodec):
             return data
         plain = self.codec.decode(data)
         try:
-            if not guarded(may_have_more, stored, plain):
+            if not guarded(may_have_more, stored, plain, not self.keeps_unknown):
                 return data
             unknown = self._unknown(stored, plain)
             if self.keeps_unknown:
@@ -205,6 +205,12 @@ class TypedCodec(ValueCodec):
     def _keeping(self, unknown: list[Unknown], plain: Any, data: bytes) -> bytes:
         """Add the unknown fields to `plain`, which is the decoded `data`, and encode it. A field that would change the
         value is left out: a validator reads it, for instance as the former name of another field."""
+        for each in unknown:
+            if each.record is None:
+                raise Mismatch(
+                    f"it is unclear which item of the list has the field {brief(each.name)} now, because an item may "
+                    "have been either changed or replaced. Remove and add items in separate writes, or give them an id"
+                )
         value = self.decode_quickly(data)
         unstable = {each.path for each in guarded(differences, value, self.decode_quickly(data))}
 

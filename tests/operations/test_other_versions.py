@@ -1,6 +1,7 @@
 """Two versions of a class use the same records: `keep_unknown=`, renamed fields, and added ones."""
 
 import asyncio
+import random
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from uuid import UUID, uuid4
 import attrs
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, model_validator
+from pydantic import AliasPath, BaseModel, Field, model_validator
 from typing_extensions import TypedDict
 
 from replidict import DecodingError, EncodingError, TransactionConflict
@@ -118,6 +119,24 @@ class Parcel(BaseModel):
     content: Line = Field(alias="Content")
 
 
+class Point(BaseModel):
+    x: int
+    y: int = 0
+
+
+class Task(BaseModel):
+    title: str
+    id: int
+
+
+class Flat(BaseModel):
+    city: str = Field(validation_alias=AliasPath("address", "city"))
+
+
+class WiderFlat(Flat):
+    street: str = Field("", validation_alias=AliasPath("address", "street"))
+
+
 A, B = line("a", color="red"), line("b", color="blue")
 
 
@@ -127,6 +146,15 @@ A, B = line("a", color="red"), line("b", color="blue")
         (list[Line], [A, B], [Line("b"), Line("a")], [B, A]),
         (list[Line], [A, B], [Line("b", 2)], [B | {"count": 2}]),
         (list[Line], [A, B], [Line("c"), Line("a"), Line("b")], [line("c"), A, B]),
+        (list[Line | None], [A], [None, Line("a")], [None, A]),
+        (list[Line], [A, A], [Line("a")], [A]),
+        (list[Line], [line("a"), B], [Line("b"), Line("c")], [B, line("c")]),
+        (list[Line | Card], [A], [Card()], [{"kind": "card"}]),
+        (list[Point], [{"z": 3, "x": 1}], [Point(x=2), Point(x=1)], [{"x": 2, "y": 0}, {"x": 1, "y": 0, "z": 3}]),
+        (list[Task], [{"id": 1, "title": "a", "z": 3}], [Task(id=1, title="b")], [{"id": 1, "title": "b", "z": 3}]),
+        (list[Row], [["row", "a", 5]], [Row("b"), Row("a")], [["row", "b"], ["row", "a", 5]]),
+        (list[Size], [{"width": 1, "z": 2}], [{"width": 3}, {"width": 1}], [{"width": 3}, {"width": 1, "z": 2}]),
+        (list[Parcel], [{"Content": A}], [Parcel(Content=Line("a", 2))], [{"content": A | {"count": 2}}]),
         (tuple[Line, int], (A, 1), (Line("z", 9), 2), (line("z", 9, color="red"), 2)),
         (frozenset[Line], [A, B], frozenset({Line("b")}), [B]),
         (dict[str, Line], {"x": A, "y": B}, {"y": Line("b", 2)}, {"y": B | {"count": 2}}),
@@ -150,6 +178,64 @@ def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected)
     view = d.sub("v/", type=kind, keep_unknown=True)
     view["k"] = value
     assert d["v/k"] == expected and view["k"] == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "value"),
+    [
+        (list[Line], [A, B], [Line("b"), Line("new")]),
+        (list[Line], [A], [Line("new")]),
+        (list[Line], [A], [Line("x", 2), Line("new", 3)]),
+        (list[Line], [A, line("a", color="blue")], [Line("a")]),
+        (list[Line], [A], [Line("a", 2), Line("a", 3)]),
+        (frozenset[Line], [A], frozenset({Line("new")})),
+        (list[Point], [{"x": 1, "y": 1, "color": "red"}], [Point(x=1, y=2)]),
+        (list[Order], [{"lines": [A]}], [Order(paid=True)]),
+    ],
+)
+def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, stored, value):
+    d["v/k"] = stored
+    with pytest.raises(EncodingError, match=r"'v/k'.*which item of the list has the field 'color'"):
+        d.sub("v/", type=kind, keep_unknown=True)["k"] = value
+    assert d["v/k"] == stored
+
+
+def test_no_edit_of_a_list_loses_or_moves_a_field(d):
+    """Each item has its name in a field that `Line` doesn't know. Only an edit that both takes a name away and brings
+    a new one may be refused."""
+    rng, view = random.Random(0), d.sub("v/", type=list[Line], keep_unknown=True)
+    for _ in range(300):
+        stored = [line(name, rng.randint(1, 2), owner=name) for name in rng.sample("abcd", rng.randint(1, 4))]
+        edited = [each | {"count": rng.randint(1, 2)} for each in stored if rng.random() < 0.8]
+        edited = [each | {"name": each["name"].upper()} if rng.random() < 0.1 else each for each in edited]
+        edited += [line(name) for name in rng.sample("xy", rng.randint(0, 2))]
+        rng.shuffle(edited)
+        before, after = ({each["name"] for each in items} for items in (stored, edited))
+        with d.transaction() as t:
+            t["v/k"] = stored
+            try:
+                t.sub(view)["k"] = [Line(each["name"], each["count"]) for each in edited]
+            except EncodingError:
+                assert before - after and after - before
+            else:
+                assert t["v/k"] == edited
+
+
+def test_the_neighbors_of_an_alias_path_are_kept(d):
+    d["v/k"] = {"address": {"city": "Bern", "street": "Marktgasse"}}
+    d["v/alone"] = {"address": {"city": "Bern"}}
+    view = d.sub("v/", type=Flat, keep_unknown=True)
+    view["k"] = view["alone"] = Flat(address={"city": "Thun"})
+    assert (d["v/k"], d["v/alone"]) == ({"city": "Thun", "address": {"street": "Marktgasse"}}, {"city": "Thun"})
+    assert dict(d.sub("v/", type=WiderFlat)["k"]) == {"city": "Thun", "street": "Marktgasse"}
+
+
+def test_a_registration_keeps_unknown_fields(d):
+    d["v/k"] = A
+    with d.sub("v/", type=Line, keep_unknown=True).register("k", Line("a", 2)) as registration:
+        assert d["v/k"] == A | {"count": 2}
+        registration.update(Line("a", 3))
+        assert d["v/k"] == A | {"count": 3}
 
 
 def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
