@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from datetime import timedelta
-from typing import Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
 
 from replidict.errors import brief
 
@@ -51,7 +51,7 @@ def as_seconds(duration: Other | timedelta) -> Other | float:
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """Timings (in seconds) and limits of one node. Use the same options on all nodes of a cluster.
+    """Timings (in seconds, or as a `timedelta`) and limits of one node. Use the same options on all nodes.
 
     Raises:
         ValueError: An option has an invalid value. The error message names the option.
@@ -124,6 +124,28 @@ class Options:
     forget_after: float = 3600.0
     """How long a member without a vote may be silent before the leader removes it, in seconds. It applies only to
     members that were started with `discover`. A member that comes back later is added again."""
+
+    if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
+
+        def __init__(
+            self,
+            *,
+            heartbeat: Seconds = ...,
+            election_timeout: Seconds = ...,
+            durability: Literal["fsync", "process"] = ...,
+            lease_reads: bool = ...,
+            max_key_bytes: int = ...,
+            max_value_bytes: int = ...,
+            max_command_bytes: int = ...,
+            log_retain: int = ...,
+            snapshot_retain: int = ...,
+            scrub_bytes_per_second: int = ...,
+            history_entries: int = ...,
+            history_bytes: int = ...,
+            switch_interval: Seconds | None = ...,
+            replace_after: Seconds = ...,
+            forget_after: Seconds = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         for field in fields(self):

@@ -1,9 +1,11 @@
 """`timedelta` in place of seconds, and `keep_ttl=`."""
 
+import ast
 import asyncio
 import inspect
 import queue
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
@@ -71,6 +73,15 @@ def test_no_public_method_is_annotated_to_take_only_a_float():
         if not name.startswith("_") and argument != "return" and annotation in ("float", "float | None")
     ]
     assert narrow == ["Clock.wait(timeout)"]  # only the package calls it
+
+
+def test_type_checkers_see_that_each_duration_of_the_options_may_be_a_timedelta():
+    nodes = list(ast.walk(ast.parse(Path(replidict.options.__file__).read_text())))
+    [kind] = [node for node in nodes if isinstance(node, ast.ClassDef)]
+    fields = {node.target.id: ast.unparse(node.annotation) for node in kind.body if isinstance(node, ast.AnnAssign)}
+    [init] = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == "__init__"]
+    declared = {each.arg: ast.unparse(each.annotation) for each in init.args.kwonlyargs}
+    assert declared == {name: annotation.replace("float", "Seconds") for name, annotation in fields.items()}
 
 
 WRITES = {
