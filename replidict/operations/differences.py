@@ -108,6 +108,9 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
             found[name] = different if was_read else [*(each for each in different if each.kind == "class"), _LOST]
     if len(others) > len(fields) and not is_model(kind):  # a field that was unset has got its default
         found |= {name: [_LOST] for name in others if name not in fields}
+    for name in getattr(kind, "__sqlmodel_relationships__", ()):
+        if vars(value).get(name):  # it has been set or loaded
+            found[name] = [_LOST]
     for name in _without_init(kind):
         # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
         if fields.get(name) != others.get(name) == others.get(name):

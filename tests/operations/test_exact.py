@@ -114,6 +114,19 @@ def test_exact_refuses_what_can_not_be_read_back(d, kind, value, text):
     assert not d
 
 
+def test_a_relationship_of_sqlmodel_is_not_lost_silently(d):
+    class Hero(BaseModel):
+        """SQLModel keeps a relationship that is set or loaded in the instance, but not as a field."""
+
+        __sqlmodel_relationships__ = ("team",)
+
+    view, hero = d.sub("v/", type=Hero, exact=True), Hero()
+    view["k"] = hero
+    vars(hero)["team"] = "Preventers"
+    with pytest.raises(EncodingError, match=r"would be lost - at `\$\.team`"):
+        view["k"] = hero
+
+
 class Tidy(BaseModel):
     email: Annotated[str, AfterValidator(str.lower)]
     tags: Annotated[list[str], AfterValidator(lambda tags: sorted(set(tags)))]
