@@ -19,7 +19,7 @@ def main():
     warnings.simplefilter("error", UserWarning)
     options = replidict.Options(durability="process")
     with tempfile.TemporaryDirectory() as path, replidict.ReplicatedDict(path, options=options) as d:
-        for seed in range(200):
+        for seed in range(300):
             with suppress(Exception):  # the library, the view or the write has refused it
                 kind, value = classes["random_case"](random.Random(seed))
                 view = d.sub(f"{seed}/", type=kind)
