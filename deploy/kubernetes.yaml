@@ -72,11 +72,11 @@ spec:
           args:
             - serve
             - --addr=$(NAME).replidict:9001
-            - --listen=0.0.0.0:9001
+            - --listen=[::]:9001 # both IPv4 and IPv6
             - --data=/data/node
             - --discover=replidict:9001 # the headless service
             - --voter-count=3 # the same as replicas
-            - --http=0.0.0.0:8001
+            - --http=[::]:8001
             - --http-token-file=/secrets/token
           env:
             - name: NAME

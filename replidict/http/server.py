@@ -25,7 +25,7 @@ from replidict.http.connection import ACCEPTS_AT_ONCE, HEAD_BYTES, LimitedConnec
 from replidict.http.shutdown import FORCED, ShutdownDeadline
 from replidict.options import Options
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.runtime.operating_system import listen_alone
+from replidict.runtime.operating_system import listen_alone, usable_host
 from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
@@ -57,7 +57,7 @@ def listening(address: str) -> socket.socket:
     `ReplidictError` if the address is invalid or can't be bound."""
     host, colon, port = address.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
+        host = usable_host(host[1:-1])
     elif ":" in host:
         raise ReplidictError(f"bad address {address!r}: an IPv6 address goes in brackets, as in '[::1]:8001'")
     if not colon or not (port.isascii() and port.isdigit() and int(port) < 65536):
@@ -71,6 +71,8 @@ def listening(address: str) -> socket.socket:
     bound = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         listen_alone(bound)
+        if target[0] == "::":  # also accept IPv4, whatever the system's default is
+            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, False)
         bound.bind(target)
     except OSError as error:
         bound.close()

@@ -155,14 +155,14 @@ def discover_of(discover: Any, address: str | None, joins_or_founds: bool) -> li
         check_plain(discover, "ReplicatedDict", HAND_OVER)
         check_takes(discover, "ReplicatedDict")
         return []
-    if not (listed := discovered_addresses(discover)):
+    if not (listed := sorted({checked_address(each, "discover") for each in discover_entries(discover)})):
         raise ValueError(f"discover={brief(discover)}: must have at least one address, as 'host:port'")
     return listed
 
 
-def discovered_addresses(given: object) -> list[str]:
-    """Check the value of `discover`, or the result of its function, and return the addresses in normalized form. A str
-    may contain several, separated by commas."""
+def discover_entries(given: object) -> list[Any]:
+    """Return the entries in the value of `discover`, or in the result of its function, without checking each. A str may
+    contain several, separated by commas."""
     if isinstance(given, str):
         given = [each.strip() for each in given.split(",") if each.strip()]
     if isinstance(given, bytes) or not isinstance(given, Iterable):
@@ -170,7 +170,7 @@ def discovered_addresses(given: object) -> list[str]:
     listed = list(islice(given, ADDRESSES_MAX + 1))
     if len(listed) > ADDRESSES_MAX:
         raise ValueError(f"discover: more than {ADDRESSES_MAX} addresses, which is the maximum")
-    return sorted({checked_address(each, "discover") for each in listed})
+    return listed
 
 
 def voter_count_of(voter_count: object, discovers: bool) -> int:

@@ -223,7 +223,7 @@ class Converted(_AttachMessage, frozen=True):
 
 
 class Discovered(_AttachMessage, frozen=True):
-    """What a program's `discover=` function has returned, or why it has failed."""
+    """What a program's `discover=` function has returned, and why that is incomplete."""
 
     addresses: list[str]
     error: str = ""

@@ -186,6 +186,11 @@ def listen_alone(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
+def usable_host(host: str) -> str:
+    """Return the host on which to listen. `::` stands for all interfaces, even if this machine has no IPv6."""
+    return "0.0.0.0" if host == "::" and not socket.has_dualstack_ipv6() else host
+
+
 def socket_error(code: int) -> OSError:
     """Return the exception for an error code that a socket reported."""
     if sys.platform == "win32":

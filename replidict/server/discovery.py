@@ -6,8 +6,8 @@ clusters, and for members of its own cluster that the node doesn't know.
 Rules:
 
 1. Only the node's thread runs the `Newcomer`, so a promise never overlaps with becoming a member.
-2. Addresses are asked in parallel, and each call has a deadline. A lookup that hangs is reported, and is not repeated
-   until it has returned.
+2. Addresses are asked in parallel, and each call has a deadline. A lookup that hangs is reported, and another one is
+   begun after a while (see `Lookups`).
 3. A node may call itself by another name than the address at which it was found. With TLS, its certificate must be for
    the address that it claims, as on any incoming connection.
 """
@@ -31,7 +31,7 @@ from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
 from replidict.security import Security
-from replidict.server.discover_source import Source, resolve
+from replidict.server.discover_source import STOP_POLL, Lookups, Source, resolve
 from replidict.server.joining import Joiner
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import old_clusters
@@ -43,8 +43,6 @@ logger = Logger(__name__)
 BACKOFF = 0.1, 1.0  # the initial and the maximum pause between the rounds of a newcomer, in seconds
 MEMBER_INTERVAL = 5.0  # the pause between the rounds of a member, in seconds
 REPORTED_FOR = 30.0  # how long the status names a second cluster after it was last found, in seconds
-LOOKUP_TIMEOUT = 5.0  # after this many seconds, a round goes on without the lookup
-STOP_POLL = 0.05  # how often a wait checks whether the node has stopped, in seconds
 REPEAT_AFTER = 60.0  # how often an unchanged reason for waiting is logged, in seconds
 LINES = 10  # the maximum number of log lines per minute for each level
 REASON_MAX = 600  # the maximum length of a reason that another node gives, in characters
@@ -62,11 +60,11 @@ class Discovery(HelperThread):
 
     def __init__(self, node: RaftNode, security: Security, source: Source, voter: bool, voter_count: int) -> None:
         super().__init__(self._repeat, "discovery")
-        self._node, self._security, self._source = node, security, source
+        self._node, self._security = node, security
         self._voter, self._voter_count = voter, voter_count
         self._address = node.engine.address
         self._timeout = Timeouts.of(node.engine.state.options).handshake
-        self._lookup: CallInThread[tuple[list[str], str]] | None = None
+        self._lookups = Lookups(partial(resolve, source, self._address))
         self._log_throttle = LogThrottle(self._address)
         self._logged, self._logged_at = (0, ""), 0.0
         self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
@@ -89,21 +87,7 @@ class Discovery(HelperThread):
             self._log_throttle.tick(clock())
             if self._stopping.wait(pause):
                 break
-        if self._lookup is not None:
-            self._lookup.join(STOP_POLL)  # the program's function may never return
-
-    def _resolve(self) -> tuple[list[str], str]:
-        """Return the result of `resolve`, without waiting longer than `LOOKUP_TIMEOUT` (rule 2)."""
-        if self._lookup is None:
-            self._lookup = CallInThread(partial(resolve, self._source, self._address), f"{OWN_THREADS}discover")
-        deadline = clock() + LOOKUP_TIMEOUT
-        while not self._lookup.wait(STOP_POLL):
-            self._check_running()
-            if clock() >= deadline:
-                return [], f"its lookup has not returned within {LOOKUP_TIMEOUT:g} s"
-        lookup, self._lookup = self._lookup, None
-        lookup.join(STOP_POLL)
-        return lookup.result()
+        self._lookups.join()
 
     def _check_running(self) -> None:
         if self._stopping.is_set:
@@ -132,7 +116,7 @@ class Discovery(HelperThread):
 
     def _try_to_enter(self, newcomer: Newcomer) -> None:
         """Run one round of the newcomer (rule 1)."""
-        steps = newcomer.round(*self._resolve())
+        steps = newcomer.round(*self._lookups.result(self._check_running))
         result: object = None
 
         def advance(result: object) -> Ask | Join | None:
@@ -176,7 +160,7 @@ class Discovery(HelperThread):
 
     def _look_around(self) -> None:
         """Ask the addresses to which this member has no connection, and log an error if they have another cluster."""
-        addresses, problem = self._resolve()
+        addresses, problem = self._lookups.result(self._check_running)
         if problem:
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
         connected, own = self._node.status().connected, self._node.store.identity.cluster_id

@@ -47,7 +47,7 @@ from replidict.server.discover_source import Source
 from replidict.server.node_runner import another_address, founded_alone
 from replidict.server.opening import joining
 from replidict.sharing.launcher import PAUSE, NodeInProgram, NodeStart, node_command, reap
-from replidict.sharing.offers import Offer, ValueConverter, answer_relay
+from replidict.sharing.offers import Offer, ValueConverter, discover_answers
 from replidict.storage.backup import Backup
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.transport import unix
@@ -234,7 +234,7 @@ class AttachedRunner(RemoteRunner):
         if attached.wants_codec and not isinstance(self._codec, FaithfulCodec):
             self._offer("codec=", msg.OfferCodec(), ValueConverter(self._codec))
         if attached.wants_discover and self._source is not None:
-            self._offer("discover=", msg.OfferDiscover(), partial(answer_relay, self._source))
+            self._offer("discover=", msg.OfferDiscover(), discover_answers(self._source))
         if self._attach_only:
             return
         self._compare_security(attached)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from traceback import format_exception_only
 
@@ -13,7 +14,7 @@ from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.custom_codec import LabelledCodec
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.threads import OWN_THREADS, OwnThread
-from replidict.server.discover_source import DiscoverError, Source, call_source
+from replidict.server.discover_source import Lookups, Source, call_source
 from replidict.transport import unix
 from replidict.transport.framing import frame
 
@@ -80,9 +81,7 @@ class ValueConverter:
             return msg.Converted(b"", printable(why) or type(error).__name__)
 
 
-def answer_relay(source: Source, request: bytes) -> bytes:
-    """Return a program's answer to `RelayedSource`."""
-    try:
-        return msg.encode(msg.Discovered(call_source(source)))
-    except DiscoverError as error:
-        return msg.encode(msg.Discovered([], str(error)))
+def discover_answers(source: Source) -> Callable[[bytes], bytes]:
+    """Return the function with which a program answers `RelayedSource`. It answers even while `source` hangs."""
+    lookups = Lookups(partial(call_source, source))
+    return lambda request: msg.encode(msg.Discovered(*lookups.result()))

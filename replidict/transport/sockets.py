@@ -18,7 +18,7 @@ from replidict.errors import ReplidictError
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.runtime.operating_system import listen_alone, socket_error
+from replidict.runtime.operating_system import listen_alone, socket_error, usable_host
 from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, Received, WireSession
@@ -244,7 +244,7 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
     where = f"can't listen on {address}" if listen is None else f"can't listen on {listen}, which listen= names"
     elsewhere = f"if others reach this node at {address} all the same, add listen='0.0.0.0:{port}' (--listen)"
     try:
-        targets = look_up(host, port)
+        targets = look_up(usable_host(host), port)
     except ReplidictError as error:
         advice = "give an IP address" if listen else elsewhere
         raise ReplidictError(f"{where}: {error}: check the name, or {advice}") from error

@@ -71,8 +71,9 @@ class Server:
     def ask(self, path: str, data: bytes | None = None) -> bytes | None:
         """Send a request to the node. Returns the answer, or None if the request fails."""
         token = (self.root / "secrets" / "token").read_text().strip()
+        host = f"[{self.address}]" if ":" in self.address else self.address
         request = urllib.request.Request(
-            f"http://{self.address}:8001{path}", data, {"Authorization": f"Bearer {token}"},
+            f"http://{host}:8001{path}", data, {"Authorization": f"Bearer {token}"},
             method="GET" if data is None else "PUT",
         )  # fmt: skip
         try:

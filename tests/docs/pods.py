@@ -2,7 +2,7 @@
 
 `test_deploy` runs `python -m tests.docs.pods DIRECTORY [SOURCES]` in new network, mount and process namespaces. With
 the sources of an earlier release, the cluster begins with that release and `--peer`. Each pod is a network namespace,
-and gets a new IP address at every start.
+and gets a new IP address at every start: IPv4 with an earlier release, and otherwise IPv6.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _numbers = count(1)
 
 
 class Pod(Server):
-    def __init__(self, root: Path, name: str) -> None:
-        self.root, self.name, self.address = root, name, ""
+    def __init__(self, root: Path, name: str, network: str) -> None:
+        self.root, self.name, self.address, self._network = root, name, "", network
         (root / name).mkdir()
 
     def schedule(self) -> None:
-        self.address = f"10.0.1.{next(_numbers)}"
+        self.address = f"{self._network}{next(_numbers)}"
         plug_in(self.name, self.address)
 
     def start(self, old_sources: Path | None = None) -> None:
@@ -62,10 +62,11 @@ class Pod(Server):
 
 
 def main(root: Path, old_sources: Path | None = None) -> None:
-    make_bridge("10.0.0.254")
+    network = "10.0.1." if old_sources else "fd00:1::"
+    make_bridge(f"{network}254")
     certified = [f"{name}.{SERVICE}" for name in NAMES]
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *certified], check=True)
-    hosts, pods = Hosts(root / "hosts"), [Pod(root, name) for name in NAMES]
+    hosts, pods = Hosts(root / "hosts"), [Pod(root, name, network) for name in NAMES]
 
     def start(some: list[Pod], sources: Path | None = None) -> None:
         for pod in some:

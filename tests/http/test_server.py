@@ -368,6 +368,13 @@ def test_where_it_listens() -> None:
             listening(address)
 
 
+def test_all_interfaces_of_a_machine_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`[::]` works there too, so that one configuration fits all machines."""
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    with listening("[::]:0") as bound:
+        assert bound.getsockname()[0] == "0.0.0.0"
+
+
 def test_an_address_in_use(d: Dict) -> None:
     """A port that is in use is refused, and the error names it. That includes a port on which another socket, such as
     the node's, starts to listen after the server has bound it."""

@@ -180,7 +180,7 @@ def test_a_function_is_called_in_the_program_until_it_answers(start, share):
 
 
 def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monkeypatch):
-    monkeypatch.setattr(discovery, "LOOKUP_TIMEOUT", 0.05)
+    monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
     released, calls = threading.Event(), count()
     try:
         with start(*free_addresses(1), lambda: (next(calls), released.wait()), voter_count=1) as d:
@@ -188,6 +188,29 @@ def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monke
     finally:
         released.set()
     assert next(calls) == 1
+
+
+@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
+    """Its first call never returns."""
+    monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
+    monkeypatch.setattr(discover_source, "REPEAT_LOOKUP_AFTER", (0.2, 0.2))
+    [own], released, calls = free_addresses(1), threading.Event(), count()
+    try:
+        one_cluster([start(own, lambda: [own] if next(calls) or released.wait() else [], share=share, voter_count=1)])
+    finally:
+        released.set()
+
+
+@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
+    """It may stand for a machine that has the data, such as one that has no IP address yet."""
+    first, second = free_addresses(2)
+    listed = ["None", second, None]
+    d = start(second, lambda: listed, share=share, voter_count=1)
+    waits_for(d, "a bad entry", "'None'")
+    listed.append(first)
+    one_cluster([start(first, first, voter_count=1), d])
 
 
 @needs_unix

@@ -31,13 +31,18 @@ def ip(words: str) -> None:
     subprocess.run(["ip", *words.split()], check=True)
 
 
+def _on(device: str, address: str) -> str:
+    """Return the arguments of `ip addr add`. With `nodad`, an IPv6 address can be used at once."""
+    return f"{address}/64 dev {device} nodad" if ":" in address else f"{address}/16 dev {device}"
+
+
 def make_bridge(address: str) -> None:
     """Prepare for `ip netns`, and make the bridge `lan`, on which this process has `address`."""
     assert os.getpid() == 1, "this must run under IN_NAMESPACES"
     subprocess.run(_FOR_NETNS, shell=True, check=True)
     ip("link set lo up")
     ip("link add lan address 02:00:00:00:00:01 type bridge")  # otherwise its MAC address changes with its ports
-    ip(f"addr add {address}/16 dev lan")
+    ip(f"addr add {_on('lan', address)}")
     ip("link set lan up")
 
 
@@ -46,7 +51,7 @@ def plug_in(name: str, address: str) -> None:
     ip(f"netns add {name}")
     ip(f"link add {name} type veth peer name eth0 netns {name}")
     ip(f"link set {name} master lan up")
-    ip(f"-n {name} addr add {address}/16 dev eth0")
+    ip(f"-n {name} addr add {_on('eth0', address)}")
     for device in ("lo", "eth0"):
         ip(f"-n {name} link set {device} up")
 
