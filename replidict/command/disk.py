@@ -176,7 +176,7 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
     """Check the directory of a stopped node, or a backup.
 
     DATA is only read, never changed. Exits with status 5 if the data is damaged or in use, and with 8 if the
-    node was removed or its cluster was recovered without it.
+    node was removed, was refused as a copy of another, or its cluster was recovered without it.
     """
     if data.is_file():
         _show_backup(check(data), as_json)
@@ -201,8 +201,8 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
             print_table(["index", "term", "committed", "entry"], rows)
     if found.damage is not None:
         raise StorageError(found.damage)
-    if found.superseded is not None:
-        raise RemovedError(f"{data} must not be opened again. {found.superseded}")
+    if (why := found.superseded or found.refused_copy) is not None:
+        raise RemovedError(f"{data} must not be opened again. {why}")
     if found.removed:
         raise removed(found.identity.address)
 
@@ -228,8 +228,8 @@ def _fields(found: Inspected) -> list[tuple[str, object]]:
         ("node", f"{found.identity.address} ({found.identity.node_id})"),
         ("cluster", found.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
         *([("recovered", describe_recovery(found.recovered))] if found.recovered else []),
-        ("voters", " ".join(found.members.voters)),
-        ("learners", " ".join(found.members.learners) or None),
+        ("voters", " ".join(found.addresses_of(found.members.voters))),
+        ("learners", " ".join(found.addresses_of(found.members.learners)) or None),
         ("term", found.vote.term),
         ("voted for", found.vote.voted_for),
         ("log entries", log if found.first_index <= found.last_index else f"none, up to {found.last_index}"),
@@ -258,8 +258,8 @@ def _as_dict(found: Inspected) -> dict[str, object]:
         "path": str(found.path),
         **msgspec.structs.asdict(found.identity),
         "address": None if found.identity.address == NO_NETWORK else found.identity.address,
-        "voters": found.members.voters,
-        "learners": found.members.learners,
+        "voters": found.addresses_of(found.members.voters),
+        "learners": found.addresses_of(found.members.learners),
         "term": found.vote.term,
         "voted_for": found.vote.voted_for,
         "first_index": found.first_index,
@@ -276,6 +276,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
         "written": found.written,
         "damage": found.damage,
         "superseded": found.superseded,
+        "refused_copy": found.refused_copy,
         "removed": found.removed,
         "recovered": was and {name: getattr(was, name) for name in ("cluster_id", "at", "certain", "members")},
         "entries": [
@@ -361,7 +362,7 @@ def _print_warnings(node: Inspected) -> None:
         click.echo(f"{node.path}: this node was new, and had received only a part of the cluster's data.")
     elif node.removed:
         click.echo(f"{node.path}: this node was removed from its cluster, and has received nothing since.")
-    elif node.identity.address not in node.members.voters:
+    elif node.identity.address not in node.addresses_of(node.members.voters):
         click.echo(f"{node.path}: as far as this node knew, it was not a voter: it may have been behind.")
     if node.unsynced:
         click.echo(f"{node.path}: this node ran with durability='process', so it may be older than what the node had")

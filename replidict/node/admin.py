@@ -28,6 +28,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.node.raft_node import RaftNode
+from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
 from replidict.raft.state import MemberSet
 from replidict.runtime.threads import Latch, clock, in_node_thread
@@ -51,14 +52,25 @@ class ClusterAdmin:
         """Add or remove a member, and wait until the change is committed. If that fails, the error says why."""
         if isinstance(change, AddMember):
             self._check(change.address)
-        change = replace(change, address=self._node.engine.state.members.named(change.address))
+        if isinstance(change, RemoveMember) or change.node_id is None:  # the leader names a node that asks to join
+            change = replace(change, address=self._name_at(change.address))
         self._repeat(change, seconds, lambda verdict, lost: verdict == "done" or (verdict == "absent" and lost))
+
+    def _name_at(self, address: str) -> str:
+        """Return the name of the member at this address, or the address if there is none. Raises `ReplidictError` if
+        the leader would take that address for a member that has moved."""
+        state = self._node.engine.state
+        if (name := state.member_at(address)) is not None:
+            return name
+        if (moved := state.shown().get(address)) is not None:
+            raise ReplidictError(f"{address} is not a member: the member that was there has moved to {moved}")
+        return address
 
     def _check(self, address: str) -> None:
         """Raise an error if this node would be unable to connect to a member at this address."""
         if self._security is None:
             raise ReplidictError(f"can't add {address}: a dict without address= has no network and no other members")
-        if self._security.loopback_only and not is_loopback(split_address(address)[0]):
+        if self._security.loopback_only and not is_loopback(split_address(without_id(address))[0]):
             raise SecurityError(
                 f"can't add {address}: it is not a loopback address, and this node connects to others only with "
                 "secret= or tls="
@@ -73,7 +85,7 @@ class ClusterAdmin:
         """Transfer leadership to the member `to`, or to any other voter if `to` is None, and wait until this node knows
         the new leader. If that fails, the error says why."""
         state = self._node.engine.state
-        to = None if to is None else state.members.named(to)
+        to = None if to is None else self._name_at(to)
         before = state.leader
 
         def handed_over(verdict: Verdict, lost: bool) -> bool:
@@ -96,7 +108,7 @@ class ClusterAdmin:
             if made(verdict, lost):
                 return
             if verdict in ("absent", "never"):
-                raise ReplidictError(f"{_named(change)}: {why}")
+                raise ReplidictError(self._explain(change, why))
             time.sleep(RETRY_PAUSE)
             # Check again, because leadership may have been transferred during the pause. Another request would make the
             # new leader transfer it once more.
@@ -106,12 +118,21 @@ class ClusterAdmin:
                 break
         if lost:
             raise OutcomeUnknown(
-                f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be "
-                "made, now or later: check the members, or ask again, which is safe"
+                self._explain(
+                    change,
+                    f"it was not confirmed within {rounded(seconds)} s, so it may or may not be made, now or later",
+                )
+                + ": check the members, or ask again, which is safe"
             )
         if self._node.newcomer is not None:
             why += f". Check {self._node.needed}"
-        raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
+        raise NotCommitted(self._explain(change, f"not made within {rounded(seconds)} s: {why}"))
+
+    def _explain(self, change: Change, why: str) -> str:
+        """Return the text of an error, with the members' addresses in place of their names."""
+        text = f"{_named(change)}: {why}"
+        is_join = isinstance(change, AddMember) and change.node_id is not None  # it gives an address, not a name
+        return text if is_join else self._node.engine.state.with_addresses(text)
 
     def _ask_leader(
         self, change: Change, deadline: float, lost: bool, previous: tuple[Verdict, str] | None
@@ -129,7 +150,7 @@ class ClusterAdmin:
         try:
             return self._ask(ask, deadline)
         except ClosedError as error:
-            leaves = isinstance(change, RemoveMember) and change.address == engine.address
+            leaves = isinstance(change, RemoveMember) and change.address == engine.state.address
             if leaves and isinstance(error, RemovedError):
                 return "done", ""
             if not begun and not lost:
@@ -151,7 +172,7 @@ class ClusterAdmin:
         self.change(AddMember(address, voter, node_id, voter_count), seconds)
         while True:
             members = self._node.engine.state.committed_members
-            if members.node_ids.get(members.named(address)) == node_id:
+            if node_id in members.node_ids.values():
                 return members
             self._check_running()
             if clock() >= deadline:
@@ -170,13 +191,15 @@ class ClusterAdmin:
         known, leader = engine.state.members, engine.state.leader
         down_here, down_for_leader = engine.links.down(), {} if reply is None else reply.links_down
         releases = {peer.address: peer.release for peer in engine.peers.values()}
-        releases[engine.address] = self._node.feature_level.release
+        releases[engine.state.address] = self._node.feature_level.release
+        shown, changes = {name: name for name in known.all} | engine.state.shown(), engine.state.changes()
 
         def member(address: str) -> Member:
             match_index, last_contact = progress.get(address, (None, None))
             digest, release = digests.get(address), releases.get(address)
+            down = {*down_here.get(address, ()), *down_for_leader.get(address, ())}
             return Member(
-                address,
+                shown[address],
                 address in known.voters,
                 address == leader,
                 match_index,
@@ -184,12 +207,12 @@ class ClusterAdmin:
                 None if release is None else release.version,
                 None if digest is None else digest.digest.hex(),
                 None if digest is None else digest.index,
-                tuple(sorted({*down_here.get(address, ()), *down_for_leader.get(address, ())})),
+                tuple(sorted(shown.get(name, name) for name in down)),
                 standby=address in known.standbys,
-                last_change=next((each for each in reversed(known.changes) if each.address == address), None),
+                last_change=next((each for each in reversed(changes) if each.address == shown[address]), None),
             )
 
-        return tuple(member(address) for address in sorted(known.all))
+        return tuple(member(address) for address in sorted(known.all, key=shown.__getitem__))
 
     def _ask(self, ask: Callable[[Callable[[Answered], None]], None], deadline: float) -> Answered | None:
         """Run `ask` in the node's thread, and wait for the answer. `ask` receives a callback and must call it with the

@@ -93,6 +93,7 @@ class FeatureLevel:
         engine = self._engine
         if (peer := engine.peers.get(address)) is not None:
             peer.release = release
+            engine.store.note_peer(release.level)
         self._last_change_at = engine.clock()
         return self.too_old(address, release)
 

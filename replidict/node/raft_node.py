@@ -6,7 +6,7 @@ It has no thread, sockets or clock of its own. Its owner provides them, and call
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
@@ -223,11 +223,11 @@ class RaftNode(DictCopy, EngineListener):
         self._last_run.note_leases(self.leases.ids)
         self.leases.end_leases_of(self._last_run.dead_leases)
         last_index, now = engine.log.last_index, self.cluster_clock.now()
-        while engine.state.members.voters == {engine.address} and (
+        while engine.state.members.voters == {engine.state.address} and (
             engine.state.last_applied < last_index or self.machine.coordination.clock.is_due(now) or self.proposals.busy
         ):
             self.step()
-        if engine.state.members.all == {engine.address} and self.feature_level.waits_for:
+        if engine.state.members.all == {engine.state.address} and self.feature_level.waits_for:
             self.step()  # raises the level, unless this node holds it
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
@@ -246,7 +246,7 @@ class RaftNode(DictCopy, EngineListener):
     def is_founder_alone(self) -> bool:
         """Whether this node's cluster has never had another member."""
         members = self.engine.state.members
-        return is_founder_alone(self.engine.address, members.index, members.all, self.store.recovered)
+        return is_founder_alone(self.engine.state.address, members.index, members.all, self.store.recovered)
 
     def _is_as_new(self) -> bool:
         """Whether this copy includes everything that readers may have seen before this node was started."""
@@ -426,12 +426,19 @@ class RaftNode(DictCopy, EngineListener):
         engine, store = self.engine, self.store
         role: Any = engine.state.role.value
         members = engine.state.members
-        if engine.address in members.learners or members.has_forgotten(store.identity.node_id):
+        if engine.state.address in members.learners or members.has_forgotten(store.identity.node_id):
             role = "learner"
         stopped, newcomer = self.failure is not None, self.newcomer
         if stopped:
             role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
-        peers = sorted(engine.peers.values(), key=lambda peer: peer.address)
+        peers, addresses = list(engine.peers.values()), engine.state.shown()
+
+        def shown(name: str | None) -> str | None:
+            return None if stopped or name is None else addresses.get(name, name)
+
+        def all_shown(names: Iterable[str]) -> tuple[str, ...]:
+            return tuple(sorted(addresses.get(name, name) for name in names))
+
         digest_index, digest = self.machine.digested
         scrubbed, now = self.scrubber.ended, engine.clock()
         status = Status(
@@ -440,14 +447,14 @@ class RaftNode(DictCopy, EngineListener):
             cluster_id=store.identity.cluster_id,
             role=role,
             is_leader=engine.state.is_leader and not stopped,
-            leader=None if stopped else engine.state.leader,
+            leader=shown(engine.state.leader),
             term=engine.state.term,
             commit_index=engine.state.commit_index,
             applied_index=engine.state.last_applied,
             revision=self.machine.shown_revision,
             keys=len(self.machine.items),
-            peers=tuple(peer.address for peer in peers),
-            connected=tuple(peer.address for peer in peers if peer.connected),
+            peers=all_shown(peer.address for peer in peers),
+            connected=all_shown(peer.address for peer in peers if peer.connected),
             log_entries=len(store.log),
             log_bytes=store.log.bytes,
             feature_level=self.feature_level.current,
@@ -468,12 +475,12 @@ class RaftNode(DictCopy, EngineListener):
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,
             gil_wait=self.gil.wait,
-            unreachable_leader=None if stopped else engine.links.unreachable_leader(),
+            unreachable_leader=shown(engine.links.unreachable_leader()),
             disk_wait=engine.handover.disk_wait,
             leader_priority=engine.handover.priority,
             voter_count=None if members.autopilot is None else members.autopilot.voter_count,
-            standbys=tuple(sorted(members.standbys)),
-            member_changes=members.changes,
+            standbys=all_shown(members.standbys),
+            member_changes=engine.state.changes(),
             waiting_for=None if newcomer is None else newcomer.waiting_for,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
             other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),

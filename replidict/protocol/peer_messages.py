@@ -339,6 +339,15 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     process: Process
     outlived: Names
     """The ids of other processes of that member. This process has answered since they were started."""
+    address: Name = ""
+    """Where this process listens. Not sent by release 0.4.0."""
+
+
+class Acknowledged(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The last committed entry that a node is known to have stored, and the address that it had then."""
+
+    index: Number
+    address: Name
 
 
 Processes = Annotated[list[Process], msgspec.Meta(max_length=MEMBERS_MAX)]
@@ -354,6 +363,8 @@ class LinksAre(_Message, frozen=True, tag=20):
     """The processes that the sender has refused because their member was already connected, by address."""
     level_hold: Why = ""
     """Why the sender holds the feature level, as a sentence without its subject. Not sent by release 0.4.0."""
+    acknowledged: Annotated[dict[Name, Acknowledged], msgspec.Meta(max_length=2 * MEMBERS_MAX)] = {}
+    """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
 
 
 Message = (

@@ -15,7 +15,7 @@ Rules:
    configuration keeps its node id, and the leader adds it again when it calls. An operator's removal leaves no such
    record.
 5. A node that asks to join at a member's address replaces that member only if the member is silent and disconnected,
-   and the leader's own call to that address reaches the new node.
+   and the leader's own call to that address reaches the new node. The member is forgotten, because it may have moved.
 6. `voter_count` is part of the configuration, so it binds every leader. A cluster adopts one when all its voters use
    `discover`, changes it when all members that use `discover` agree on another, and drops it when none uses `discover`.
    Members that have been silent for `replace_after` have no say in the first two.
@@ -34,6 +34,7 @@ import msgspec
 from replidict.autopilot_state import AUTOPILOT_LEVEL, Action, AutopilotState, Forgotten, MemberChange
 from replidict.errors import ReplidictError
 from replidict.options import Options
+from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import MemberSet, Peer, RaftState
 from replidict.runtime.logging_thread import Logger
@@ -172,10 +173,14 @@ def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: 
     address = min(gone & members.learners & state.discovering.keys() & members.node_ids.keys(), default=None)
     if address is None:
         return None
+    reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
+    return Decision(_forgetting(members, state, address), "forgotten", address, reason)
+
+
+def _forgetting(members: MemberSet, state: AutopilotState, address: str) -> MemberSet:
     record = Forgotten(address, members.node_ids[address], address in members.readers)
     state = msgspec.structs.replace(state.without(address), forgotten=[*state.forgotten, record][-FORGOTTEN_MAX:])
-    reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
-    return Decision(replace(members.without(address), autopilot=state), "forgotten", address, reason)
+    return replace(members.without(address), autopilot=state)
 
 
 def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
@@ -198,12 +203,21 @@ def is_gone(is_connected: bool, silence: float) -> bool:
     return not is_connected and silence >= RECONNECT
 
 
-def replace_disk(members: MemberSet, address: str, node_id: str, reached: str) -> Decision | None:
-    """Remove the member at `address` if the leader's call there has `reached` the node that wants to join (rule 5)."""
+def replace_disk(members: MemberSet, address: str, node_id: str, reached: str, may_move: bool) -> Decision | None:
+    """Forget the member at `address` if the leader's call there has `reached` the node that wants to join (rule 5). If
+    the member could not come back at another address, remove it."""
     if reached != node_id:
         return None
-    reason = f"{address} was removed, because a node with an empty directory has taken over its address"
-    return Decision(members.without(address), "replaced", address, reason)
+    cause = "because a node with an empty directory has taken over its address"
+    if (
+        may_move
+        and members.autopilot is not None
+        and address in members.autopilot.discovering
+        and address in members.node_ids
+    ):
+        wanted = _forgetting(members, members.autopilot, address)
+        return Decision(wanted, "replaced", address, f"{address} was forgotten, {cause}")
+    return Decision(members.without(address), "replaced", address, f"{address} was removed, {cause}")
 
 
 # -- autopilot --------------------------------------------------------------------------------------------------------
@@ -316,17 +330,19 @@ class Autopilot:
         """Leader: work towards removing the member at whose address a new node wants to join (rule 5). Returns why the
         new node must ask again."""
         state, now = self._state, self._state.clock()
-        peer = state.peers.get(address)
+        peer, name, address = state.peers.get(address), address, state.address_of(address)
         if peer is None or self._node_id_at is None or not is_gone(peer.connected, peer.silence):
             return (
                 f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it "
                 "once it has stopped. If both are meant to run, give each its own address"
             )
-        waiting = f"{address} is a member already, with another disk than this node's. The leader {state.address}"
+        waiting = f"{address} is a member already, with another disk than this node's. The leader {state.own_address}"
         callback = self._callbacks.get(address)
         if callback is not None and callback.call.done() and now < callback.began + CALL_VALID:
             try:
-                decision = replace_disk(state.members, address, node_id, callback.call.result())
+                decision = replace_disk(
+                    state.members, name, node_id, callback.call.result(), self._level() >= MOVING_LEVEL
+                )
                 callback.obstacle = f"{waiting} reaches a different node than this one at that address"
             except ReplidictError as error:
                 decision, callback.obstacle = None, f"{waiting} replaces it once it can reach this node there: {error}"
@@ -342,7 +358,7 @@ class Autopilot:
 
     def on_committed(self, members: MemberSet) -> None:
         """Log the automatic changes that are new in a committed configuration, and prepare for the next one."""
-        address, before = self._state.address, self.logged
+        address, before = self._state.own_address, self.logged
         if members.index <= before.index:
             return
         self.logged = members
@@ -354,7 +370,7 @@ class Autopilot:
         for change in members.changes:
             if change.index > before.index:
                 level = logging.WARNING if change.action in ("demoted", "forgotten", "replaced") else logging.INFO
-                logger.log(level, "%s: %s", address, change.reason)
+                logger.log(level, "%s: %s", address, self._state.with_addresses(change.reason))
 
     def _warn_of_own_state(self) -> None:
         state = self._state

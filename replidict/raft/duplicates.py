@@ -1,6 +1,6 @@
 """Keeps a second process of a member out of the cluster, such as one that runs on a copy of the member's directory.
 
-Both processes have the same address and node id, but each lacks the votes and entries that the other one has stored. If
+Both processes have the same node id, but each lacks the votes and entries that the other one has stored. If
 they took turns as one member, acknowledged writes would be lost. So each process also has an id of its own.
 
 Rules:
@@ -24,15 +24,21 @@ import logging
 from functools import partial
 from typing import NoReturn
 
-from replidict.errors import StorageError
 from replidict.protocol.peer_messages import Link, MembersReply, MembersRequest, Process
 from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, TransportInterface
 from replidict.raft.state import Peer, RaftState
-from replidict.storage.directory import leave_note
+from replidict.storage.directory import refused_copy
 
 REFUSED_MAX = 4
 """How many refused processes are remembered for each member."""
+
+COPY_ADVICE = (
+    "One of the two directories is a copy, for instance in a cloned machine, a disk snapshot or an overlapping "
+    "deployment. This process has stopped, because two versions of one member would lose acknowledged writes. Keep "
+    "the other one, and delete this directory. If the other one is gone, start this node with an empty directory. "
+    "Without discover=, remove the member from the cluster first, and use join="
+)
 
 
 class Duplicates:
@@ -56,9 +62,10 @@ class Duplicates:
                 "that node's directory or machine?",
                 logging.WARNING,
             )
+        address = state.address_of(peer.address)
         if self._has_lost(process, links):
-            return "duplicate", f"another process is running as {peer.address}"
-        return "occupied", f"an earlier connection of {peer.address} to the cluster is still open"
+            return "duplicate", f"another process is already running as {address}, with the same node id"
+        return "occupied", f"an earlier connection of {address} to the cluster is still open"
 
     def tick(self) -> None:
         """Ask processes that have rivals whether they are alive (rule 2), and disconnect losers (rule 4)."""
@@ -114,15 +121,7 @@ class Duplicates:
             process.process_id in link.outlived and rank(link.process) < rank(process) for link in links.values()
         )
 
-    def stop(self, witness: str) -> NoReturn:
-        """Raise `StorageError`, because a member has found that this process is a duplicate (rule 3)."""
-        state = self._state
-        text = (
-            f"another process is already running as {state.address}, with the same node id, as {witness} has found. "
-            "One of the two directories is a copy, for instance in a cloned machine or an overlapping deployment. This "
-            "process has stopped, because two processes of one member would lose acknowledged writes. Keep the other "
-            f"one, and delete this directory. If the other one is gone, remove {state.address} from the cluster, then "
-            "start this node with an empty directory and join="
-        )
-        # Leave a note, or a supervisor would restart this process until it gets in while the other one is down.
-        raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")
+    def stop(self, witness: str, why: str) -> NoReturn:
+        """Raise `StorageError`, because a member has found that this process is a duplicate (rule 3), or runs on an
+        older copy of its directory (see `raft.addresses`)."""
+        raise refused_copy(self._state.directory, f"{why}, as {witness} has found. {COPY_ADVICE}")

@@ -91,10 +91,10 @@ class Elections:
             state.store.set_vote(term, voted_for)
         state.role, state.leader = role, leader
         if (role, term, leader) != before:
-            logger.debug("%s: %s of term %d, leader %s", state.address, role.value, term, leader)
+            logger.debug("%s: %s of term %d, leader %s", state.own_address, role.value, term, leader)
         if role is not before[0]:
             if before[0] is LEADER and (pause := self._pause()):
-                logger.warning("%s: no longer the leader of term %d: %s", state.address, before[1], pause)
+                logger.warning("%s: no longer the leader of term %d: %s", state.own_address, before[1], pause)
             self._on_role_change()
 
     def _pause(self) -> str | None:
@@ -129,7 +129,12 @@ class Elections:
         """Handle a crash of the leader: grant votes from now on, and stand for election soon (rule 5)."""
         state = self._state
         now = state.clock()
-        logger.info("%s: the process of %s, which led term %d, has ended", state.address, state.leader, state.term)
+        logger.info(
+            "%s: the process of %s, which led term %d, has ended",
+            state.own_address,
+            state.address_of(state.leader or ""),
+            state.term,
+        )
         self.step_down(state.term)
         self._heard_leader_at = -inf
         self._hurried_until = now + state.options.election_timeout
@@ -152,7 +157,7 @@ class Elections:
             if not state.members.is_majority({state.address} | heard):
                 if self._pause() is None:  # otherwise, `_become` logs the true cause
                     text = "%s: no majority answers: no longer the leader of term %d"
-                    logger.warning(text, state.address, state.term)
+                    logger.warning(text, state.own_address, state.term)
                 self.step_down(state.term)
         elif now >= self._deadline:
             # If the pre-vote fails, try again soon: perhaps the others have not noticed yet that the leader is gone.
@@ -207,7 +212,7 @@ class Elections:
     def _lead(self) -> None:
         state = self._state
         self._become(Role.LEADER, state.term, state.address)
-        logger.info("%s: leader of term %d", state.address, state.term)
+        logger.info("%s: leader of term %d", state.own_address, state.term)
         # Raft 8: a leader learns what is committed by committing an entry of its own term. If the same term begins
         # again after a rollback, the clock won't show the same microsecond.
         first = cmd.encode(cmd.BeginTerm(f"{state.clock():.6f}"))
@@ -266,7 +271,9 @@ class Elections:
             return False  # rule 2
         if message.pre:
             return asked > state.term
-        return asked == state.term and state.voted_for in (None, peer.address)
+        # With `discover`, the name for which this node has voted may have passed to another node since.
+        has_vote = state.voted_for == peer.address and state.members.autopilot is None
+        return asked == state.term and (state.voted_for is None or has_vote)
 
     def on_timeout_now(self, peer: Peer, message: TimeoutNow) -> None:
         """Start an election, because the leader has asked this node to take over (thesis 3.10)."""
@@ -362,7 +369,7 @@ class Superseded:
         if led_at is not None and now - led_at < timeout:
             text = (
                 f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
-                f"founded {notice.successor}; but the old cluster lives: {state.address} has a leader there. There are "
+                f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There are "
                 f"two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
                 f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
                 "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
@@ -373,7 +380,7 @@ class Superseded:
         if now - self._since >= LEADERLESS_TIMEOUTS * timeout:
             note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
             raise RemovedError(
-                f"{state.address} was left behind: it has stopped, and must not be opened any more. {note}"
+                f"{state.own_address} was left behind: it has stopped, and must not be opened any more. {note}"
             )
         if led_at is None:
             self._elections.step_down(state.term)  # ignore votes that are still in flight
@@ -381,12 +388,12 @@ class Superseded:
     def _check_founder(self, notice: SupersedeRequest) -> None:
         """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
         state = self._state
-        address = state.members.named(notice.address)
-        known = state.members.node_ids.get(address) or state.store.pins.get(address)
+        address = state.configurations.name_of(notice.node_id) or state.members.named(notice.address)
+        known = state.members.node_ids.get(address) or state.store.pins.node_ids.get(address)
         is_member = address in state.members.all and known in (None, notice.node_id)
         of_this = notice.cluster_id == state.store.identity.cluster_id
         if not of_this or not (is_member or notice.index > state.members.index):
             raise ReplidictError(
                 f"{notice.founder} says that it was the node {notice.node_id} at {notice.address} of the cluster "
-                f"{notice.cluster_id}, when that lost its quorum: {state.address} knows no such member, and goes on"
+                f"{notice.cluster_id}, when that lost its quorum: {state.own_address} knows no such member, and goes on"
             )

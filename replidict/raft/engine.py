@@ -33,6 +33,7 @@ from replidict.errors import StorageError, removed
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
+from replidict.raft.addresses import Addresses
 from replidict.raft.autopilot import Autopilot, NodeIdAt
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.duplicates import Duplicates
@@ -89,12 +90,12 @@ class Engine(SyncObj):
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
         self.machine, self.listener = machine, listener
         self.store, self.log, self.peers = state.store, state.log, state.peers
-        self.address, self.clock, self.rng = state.address, state.clock, state.rng
+        self.address, self.clock, self.rng = state.own_address, state.clock, state.rng
         self.needs_full_step = True
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
-        super().__init__(Node(state.address), [], SyncObjConf(autoTick=False), transportClass=transport)
+        super().__init__(Node(self.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
         self.replicated_log = log = ReplicatedLog(state, self.transport)
@@ -109,6 +110,7 @@ class Engine(SyncObj):
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, listener.gil_wait)
+        self.addresses = Addresses(state, self.transport)
         self.links = Links(state, outbox)
         self.failure_tolerance = FailureTolerance(state, self.links)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
@@ -142,7 +144,7 @@ class Engine(SyncObj):
             msg.MembersRequest: self.reconfiguration.on_members_request,
             msg.MembersReply: outbox.on_reply,
             msg.MembersAre: self._on_members_are,
-            msg.LinksAre: self.links.on_links_are,
+            msg.LinksAre: self._on_links_are,
         }
         log.follow_configuration()
 
@@ -164,6 +166,7 @@ class Engine(SyncObj):
         self.needs_full_step = False
         self.outbox.retry_answers()
         self.transport.tick(self.clock())
+        self.addresses.tick()
         self.elections.tick()
         self.snapshots.tick()
         self.outbox.take_lost()
@@ -310,6 +313,22 @@ class Engine(SyncObj):
 
     # -- connections ------------------------------------------------------------------------------------------------
 
+    def name_of(self, node_id: str, address: str) -> str | None:
+        """Return the name of the node with this id at this address, or None if it can't be a member."""
+        return self.addresses.name_of(node_id, address)
+
+    def address_of(self, name: str) -> str:
+        """Return the address at which to call a member."""
+        return self.state.address_of(name)
+
+    def last_index(self) -> int:
+        """Return the index of the last entry in this node's log."""
+        return self.log.last_index
+
+    def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
+        """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""
+        return self.addresses.refusal(node_id, address, last_index)
+
     def release_refusal(self, address: str, release: Release) -> str | None:
         """Return why a node of this release is refused at this address, or None if it is accepted."""
         return self.listener.release_refusal(address, release)
@@ -321,14 +340,19 @@ class Engine(SyncObj):
         self.needs_full_step = self.needs_full_step or self.links.changed
         return refusal
 
-    def on_duplicate(self, witness: str) -> None:
-        """Raise `StorageError`, because a member reports that another process is running as this node."""
-        self.duplicates.stop(witness)
+    def on_duplicate(self, witness: str, why: str) -> None:
+        """Raise `StorageError`, because a member reports that this node's directory is a copy."""
+        self.duplicates.stop(witness, why)
 
-    def identify(self, address: str, process: msg.Process) -> None:
-        """Record which process is at the other end of the connection that is reported next."""
-        if (peer := self.peers.get(address)) is not None:
-            peer.process = process
+    def identify(self, name: str, process: msg.Process, address: str) -> None:
+        """Record which process is at the other end of the connection that is reported next, and where it listens."""
+        if (peer := self.peers.get(name)) is not None:
+            peer.process, peer.node_id = process, process.node_id
+            self.addresses.on_connecting(peer, address)
+
+    def _on_links_are(self, peer: Peer, message: msg.LinksAre) -> None:
+        self.links.on_links_are(peer, message)
+        self.addresses.on_report(message)
 
     @override
     def _SyncObj__onNodeConnected(self, node: Node) -> None:
@@ -346,6 +370,7 @@ class Engine(SyncObj):
     def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
         self.needs_full_step = self.links.changed = True
         if (peer := self.peers.get(node.id)) is not None:
+            self.addresses.on_disconnected(peer)
             peer.on_disconnected()
 
     def peer_closed(self, address: str, may_hold_lease: bool) -> None:
@@ -424,6 +449,8 @@ class Engine(SyncObj):
         """Return why the node with this id is refused at this address, or None if it is accepted."""
         known = self.state.configurations.identity(address)
         if known is not None and known != node_id:
+            if self.state.members.autopilot is not None:
+                return f"another node than that member answers at {self.address_of(address)}"
             return schema.another_node(address, known, node_id)
         refused = None if known is not None else self.store.pin(address, node_id)
         if refused is None and (peer := self.peers.get(address)) is not None:
@@ -443,7 +470,7 @@ class Engine(SyncObj):
         Raises `StorageError` if this node must stop.
         """
         members = self.state.members
-        if members.index == 0 and members.voters == {self.address}:
+        if members.index == 0 and members.voters == {self.address} and members.autopilot is None:
             text = (
                 f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
                 "the disk of that one was lost or replaced, and this node would be a second cluster under the same "

@@ -171,7 +171,7 @@ class Newcomer:
         """Return the founding that names this node as a founder and has succeeded, if there is one (rule 4)."""
         given = self._promises.given
         for position, founding in enumerate(given):
-            is_founder = founding.founders.get(self._address) == self._node_id
+            is_founder = self._node_id in founding.founders.values()
             if is_founder and any(proves_success(report, founding, given[position + 1 :]) for report in reports):
                 return founding
         return None

@@ -168,7 +168,7 @@ class Handover:
         if seconds and self.priority > 1:
             logger.warning(
                 "%s: has lost leadership again, so its leader_priority=%d counts as 1 for %.0f s",
-                self._state.address, self.priority, seconds,
+                self._state.own_address, self.priority, seconds,
             )  # fmt: skip
 
     def _fitness(self, now: float) -> Fitness:
@@ -207,7 +207,9 @@ class Handover:
         if why is not None and self._transfer.begin(address):
             self._pending, self._begun_for, self._retry_at = None, reason, now + RETRY_AFTER
             level = logging.WARNING if reason is Reason.SLOW else logging.INFO
-            logger.log(level, "%s: hands leadership over to %s, because %s", state.address, address, why)
+            logger.log(
+                level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
+            )
 
     def _why_slow(self, other: Fitness, steady_at: float) -> str | None:
         """Return what makes this node slower than another, or None if only old commits say so (rule 3)."""

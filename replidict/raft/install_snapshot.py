@@ -356,7 +356,7 @@ class InstallSnapshot:
                 return
             self._restart(loaded)
             self.installed += 1
-            logger.info("%s: installed the snapshot of entry %d", state.address, message.last_index)
+            logger.info("%s: installed the snapshot of entry %d", state.own_address, message.last_index)
         remove(incoming.path)
         self._answer(peer, message, installed=True)
 
@@ -378,7 +378,7 @@ class InstallSnapshot:
             try:
                 let_go()
             except OSError as error:
-                logger.warning("%s: could not remove a snapshot: %s", self._state.address, error)
+                logger.warning("%s: could not remove a snapshot: %s", self._state.own_address, error)
 
 
 class _Incoming:

@@ -6,7 +6,8 @@ Rules:
    feature level change (see `node.feature_level`).
 2. A peer's report counts only while that peer is connected. So no report outlives the link that it describes by much
    more than the silence timeout.
-3. The reports explain failures, and find second processes (see `raft.duplicates`). Raft itself doesn't use them.
+3. The reports explain failures, find second processes (see `raft.duplicates`), and spread new addresses (see
+   `raft.addresses`). Raft itself doesn't use them.
 """
 
 from __future__ import annotations
@@ -47,9 +48,14 @@ class Links:
         report = LinksAre(
             term=state.term,
             leader=state.leader,
-            links={peer.address: Link(peer.process, peer.outlived) for peer in peers if peer.connected},
+            links={
+                peer.address: Link(peer.process, peer.outlived, state.address_of(peer.address))
+                for peer in peers
+                if peer.connected
+            },
             refused={peer.address: peer.refused for peer in peers if peer.refused},
             level_hold=self.level_hold,
+            acknowledged=state.store.pins.acknowledged,
         )
         for peer in peers:
             if peer.connected and peer.report_sent != report:

@@ -214,11 +214,15 @@ class ReplicatedLog:
             self.follow_configuration()
 
     def follow_configuration(self) -> None:
-        """Update the peers and their connections to match the configurations."""
-        state = self._state
-        wanted = state.configurations.addresses - {state.address}
+        """Update this node's name, its peers and their connections to match the configurations."""
+        state, configurations = self._state, self._state.configurations
+        state.address = configurations.own_name(state.store.identity.node_id) or state.address
+        wanted = configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):
-            another = peer.node_id is not None and state.configurations.identity(address) not in (None, peer.node_id)
+            another = peer.node_id is not None and (
+                configurations.identity(address) not in (None, peer.node_id)
+                or configurations.name_of(peer.node_id) not in (None, address)
+            )
             if another or address not in wanted:
                 del state.peers[address]
                 peer.on_disconnected()

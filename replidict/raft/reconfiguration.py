@@ -9,6 +9,7 @@ import msgspec
 
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
+from replidict.protocol.member_names import MOVING_LEVEL, with_id, without_id
 from replidict.protocol.peer_messages import (
     WHY_MAX,
     AddMember,
@@ -238,7 +239,7 @@ class Reconfiguration:
         entry."""
         state = self._state
         identity = state.store.identity
-        known = {**state.store.pins, identity.address: identity.node_id, **wanted.node_ids}
+        known = {**state.store.pins.node_ids, state.address: identity.node_id, **wanted.node_ids}
         node_ids = {address: known[address] for address in sorted(wanted.all) if address in known}
         self._log.append(cmd.encode(replace(wanted, node_ids=node_ids).configuration()))
         return state.log.last_index
@@ -246,15 +247,17 @@ class Reconfiguration:
     def _added(self, change: AddMember) -> MemberSet | tuple[Verdict, str]:
         members, address = self._state.members, change.address
         try:
-            split_address(address)
+            split_address(without_id(address))
         except ReplidictError as error:
             return "never", str(error)
-        same = None if address in members.all else next((m for m in sorted(members.all) if is_same(m, address)), None)
-        if same is not None:
+        if change.node_id is not None:
+            address = self._name_for(address, change.node_id)
+        others = [] if address in members.all else sorted(map(self._state.address_of, members.all))
+        if (same := next((each for each in others if is_same(each, without_id(address))), None)) is not None:
             return "never", f"{address} is the member {same}, spelled differently: use {same} everywhere"
         node_ids = dict(members.node_ids)
         if change.node_id is not None:
-            known = node_ids.get(address) or self._state.store.pins.get(address)
+            known = node_ids.get(address) or self._state.store.pins.node_ids.get(address)
             has_other_disk = address in members.all and known not in (None, change.node_id)
             is_unknown_founder = address in members.voters and known is None
             if (has_other_disk or is_unknown_founder) and change.voter_count and members.autopilot is not None:
@@ -272,6 +275,8 @@ class Reconfiguration:
             node_ids[address] = change.node_id
         if address in members.voters and not change.voter:
             return "never", f"{address} is a voter: remove it first, then let it join with voter=False"
+        if address not in members.all and self._state.store.format.level >= MOVING_LEVEL:
+            members = members.freeing(address, change.node_id)
         learners, readers = members.learners, members.readers - {address}
         if address not in members.voters:
             learners |= {address}
@@ -280,6 +285,15 @@ class Reconfiguration:
         if members.autopilot is not None and address not in members.all:
             wanted = replace(wanted, autopilot=members.autopilot.with_member(address, change.voter_count))
         return ("done", "") if wanted == members else wanted
+
+    def _name_for(self, address: str, node_id: str) -> str:
+        """Return the name under which a node asks to join: its own if it is a member already, that of the member at its
+        address if there is one, and otherwise a name that no member has."""
+        state, members = self._state, self._state.members
+        for name in (state.configurations.name_of(node_id), state.member_at(address)):
+            if name is not None and name in members.all:
+                return name
+        return with_id(address, node_id) if address in members.all else address
 
     def _removed(self, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
         state, members, address = self._state, self._state.members, change.address
@@ -353,7 +367,9 @@ class Reconfiguration:
             if self._has_caught_up(state.peers[address]):
                 wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
                 if self.try_change(wanted):
-                    logger.info("%s: %s has caught up, and becomes a voter", state.address, address)
+                    logger.info(
+                        "%s: %s has caught up, and becomes a voter", state.own_address, state.address_of(address)
+                    )
                 return
 
     def up_to_date_standbys(self) -> set[str]:

@@ -223,7 +223,7 @@ class Replication:
                 logger.warning(
                     "%s: %s lacks entries that it had acknowledged, up to %d: a power cut took them, or an older copy "
                     "of its directory was put back. It gets them again",
-                    *(state.address, peer.address, peer.match_index),
+                    *(state.own_address, state.address_of(peer.address), peer.match_index),
                 )
                 peer.match_index = 0
             # The peer lacks earlier entries: resend from further back.

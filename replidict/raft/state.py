@@ -13,12 +13,14 @@ from math import inf
 from pathlib import Path
 from typing import Self
 
+import msgspec
 from pysyncobj.node import Node
 
 from replidict.autopilot_state import AutopilotState, MemberChange
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
+from replidict.protocol.member_names import placeholder, translated, with_id, without_id
 from replidict.protocol.peer_messages import DigestAt, Entry, Fitness, LinksAre, MembersAre, Process
 from replidict.raft.listener import EngineListener
 from replidict.runtime.logging_thread import LogThrottle
@@ -34,7 +36,8 @@ from replidict.version import Release
 
 
 class Peer:
-    """Another member of the cluster. The indices are valid only while this node is the leader.
+    """Another member of the cluster. `address` is its name (see `raft.addresses`). The indices are valid only while
+    this node is the leader.
 
     Invariants: the peer has all entries up to `match_index` on disk, and they match the leader's. `match_index <
     next_index <= log.last_index + 1`.
@@ -50,6 +53,7 @@ class Peer:
         self.voter_count: int | None = None
         self.voter = True
         self.silence = 0.0  # for how many seconds the peer has been silent; written by `Autopilot`
+        self.stored = 0  # the last committed entry that is known to be on its disk; written by `Addresses`
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
@@ -179,6 +183,12 @@ class MemberSet:
         """Return `address` as the configuration spells it, or unchanged if no member has this address."""
         return named_among(self.all, address)
 
+    @cached_property
+    def identities(self) -> dict[str, str]:
+        """The known node ids by name, including those of forgotten members."""
+        forgotten = [] if self.autopilot is None else self.autopilot.forgotten
+        return {**{each.address: each.node_id for each in forgotten}, **self.node_ids}
+
     def is_majority(self, addresses: Iterable[str]) -> bool:
         """Whether `addresses` include more than half of the voters."""
         return len(self.voters.intersection(addresses)) * 2 > len(self.voters)
@@ -197,6 +207,18 @@ class MemberSet:
             node_ids={other: node_id for other, node_id in self.node_ids.items() if other != address},
             autopilot=None if self.autopilot is None else self.autopilot.without(address),
         )
+
+    def freeing(self, name: str, node_id: str | None) -> Self:
+        """Return this configuration, prepared for the node with this id to join under this name. A forgotten member
+        that has the name gets another one, so that it can still come back."""
+        if self.autopilot is None:
+            return self
+        forgotten = [
+            msgspec.structs.replace(each, address=with_id(name, each.node_id)) if each.address == name else each
+            for each in self.autopilot.forgotten
+            if each.node_id != node_id
+        ]
+        return replace(self, autopilot=msgspec.structs.replace(self.autopilot, forgotten=forgotten))
 
     def configuration(self) -> Configuration:
         """Return this configuration as a command for the log."""
@@ -230,6 +252,19 @@ class Configurations:
         Returns None if the id is unknown."""
         latest = next((members for members in reversed(self._known) if address in members.all), self.current)
         return latest.node_ids.get(address)
+
+    def name_of(self, node_id: str) -> str | None:
+        """Return the name of the member with this id, or None if there is none whose messages this node accepts."""
+        names = (
+            name for members in reversed(self._known) for name, known in members.node_ids.items() if known == node_id
+        )
+        name = next(names, None)
+        return name if name is not None and self.identity(name) == node_id else None
+
+    def own_name(self, node_id: str) -> str | None:
+        """Like `name_of`, but a forgotten member has a name, too. It gets another one if its own is given away."""
+        known = (each for members in reversed(self._known) for each in members.identities.items())
+        return next((name for name, other in known if other == node_id), None)
 
     def committed(self, commit_index: int) -> MemberSet:
         """The last configuration known to be committed."""
@@ -306,10 +341,10 @@ class RaftState:
     ) -> None:  # fmt: skip
         """Initialize the state from this node's store, which is in `directory`."""
         self.store, self.log, self.directory = store, store.log, directory
-        self.address = store.identity.address
+        self.own_address = store.identity.address
         self.options, self.clock, self.rng, self.listener = options, clock, rng, listener
-        self.log_throttle = LogThrottle(self.address)
-        # Written by `Elections`. `leader` is an address, or None if the leader is unknown.
+        self.log_throttle = LogThrottle(self.own_address)
+        # Written by `Elections`. `leader` is a name, or None if the leader is unknown.
         self.term, self.voted_for = store.term, store.voted_for
         self.role = Role.FOLLOWER
         self._committed_in = -1  # the last term known to have a committed entry
@@ -322,6 +357,8 @@ class RaftState:
         self.configurations = Configurations(
             MemberSet.of(store.members.index, store.members), store.log.entries_from(store.applied.index + 1, 1 << 62)
         )
+        self.address = self.configurations.own_name(store.identity.node_id) or self.own_address
+        """This node's name among the members. It differs from `own_address` if the node has moved."""
         self.peers: dict[str, Peer] = {}
         self.fitness: Fitness | None = None
         """How well this node could lead. Written by `Handover`."""
@@ -332,7 +369,56 @@ class RaftState:
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Log a message, at most once per minute for each subject."""
-        self.log_throttle.log(about, self.clock(), text, level)
+        self.log_throttle.log(about, self.clock(), self.with_addresses(text), level)
+
+    def address_of(self, name: str) -> str:
+        """Return the address at which a member was last seen (see `raft.addresses`). Thread-safe."""
+        if name == self.address:
+            return self.own_address
+        node_id = self.configurations.identity(name) or self.members.identities.get(name, "")
+        return self.store.pins.addresses.get(node_id) or without_id(name)
+
+    def shown(self) -> dict[str, str]:
+        """Return what people know each member by, including the forgotten ones: its address. If another member was
+        seen at that address since, it is a placeholder. Thread-safe."""
+        members, peers = self.members, self.peers.copy()
+        moves = {node_id: number for number, node_id in enumerate(self.store.pins.addresses)}
+
+        def claim(name: str) -> tuple[object, ...]:
+            is_connected, moved = (
+                name in peers and peers[name].connected,
+                moves.get(members.identities.get(name, ""), -1),
+            )
+            return name == self.address, is_connected, name in members.all, moved, name
+
+        names: dict[str, str] = {}
+        for name in sorted({self.address, *peers, *members.all, *members.identities}, key=claim, reverse=True):
+            address = self.address_of(name)
+            names[
+                placeholder(address, members.identities.get(name) or str(len(names))) if address in names else address
+            ] = name
+        return {name: address for address, name in names.items()}
+
+    def member_at(self, address: str) -> str | None:
+        """Return the name of the member that people know by this address, or None if there is none. Thread-safe."""
+        names = {shown: name for name, shown in self.shown().items()}
+        return names.get(named_among(names, address))
+
+    def with_addresses(self, text: str) -> str:
+        """Return a text for people, in which the names of members are replaced by their addresses. Thread-safe."""
+        return translated(text, self.shown())
+
+    def changes(self) -> tuple[MemberChange, ...]:
+        """Return the most recent automatic changes, with the present addresses of the members. Thread-safe."""
+        shown = self.shown()
+        return tuple(
+            replace(
+                each,
+                address=each.address and shown.get(each.address, each.address),
+                reason=translated(each.reason, shown),
+            )
+            for each in self.members.changes
+        )
 
     @property
     def is_leader(self) -> bool:

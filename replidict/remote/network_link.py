@@ -32,6 +32,7 @@ from replidict.errors import ReplidictError, SecurityError, StorageError
 from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
+from replidict.protocol.member_names import is_placeholder
 from replidict.remote.link import NodeLink, decoded
 from replidict.remote.node_health import NodeHealth
 from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
@@ -317,7 +318,8 @@ class NetworkLink(NodeLink):
         super().on_status(message)
         search = self.search
         known = search.addresses if message.route is None else search.given
-        search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *message.status.peers])]))
+        peers = [address for address in message.status.peers if not is_placeholder(address)]
+        search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *peers])]))
         if self._arrived_at is None:
             self._arrived_at = self.clock()
         if message.route is not None and self.copy.is_readable:

@@ -75,7 +75,7 @@ class Discovery(HelperThread):
             try:
                 if (newcomer := self._node.newcomer) is None:
                     self._look_around()
-                    pause = MEMBER_INTERVAL
+                    pause = min(1.5 * pause, MEMBER_INTERVAL)  # after a restart, other members may have moved, too
                 else:
                     self._try_to_enter(newcomer)
                     self._log_wait(newcomer, clock() - began)
@@ -173,8 +173,8 @@ class Discovery(HelperThread):
             self._node.call(partial(_note_other_cluster, self._node, others, addresses))
 
     def _greet(self, client: Client) -> _OtherCluster | None:
-        """Let a node of another cluster know of this one. From a node of this cluster, learn the current members: all
-        that this node knows may have been replaced."""
+        """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
+        current members: all that this node knows may have moved, or have been replaced."""
         engine, own = self._node.engine, self._node.store.identity.cluster_id
         other = (
             _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
@@ -184,6 +184,8 @@ class Discovery(HelperThread):
             answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
             if answer.members is not None and answer.report.cluster_id == own:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
+        if client.cluster_id == own:
+            self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
         return other
 
     def _stays(self, client: Client) -> bool:

@@ -30,6 +30,8 @@ from replidict.node.raft_node import RaftNode
 from replidict.options import NO_NETWORK
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.discovery_messages import Promises
+from replidict.protocol.member_names import MOVING_LEVEL, without_id
+from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.runtime import watchdog
@@ -54,6 +56,7 @@ from replidict.storage.directory import (
     InUseError,
     absolute,
     founded_by,
+    refused_copy,
     without_cluster,
 )
 from replidict.storage.high_water_mark import HighWaterMark
@@ -138,7 +141,7 @@ class NodeRunner(ThreadRunner):
             # Without a network or attached processes, nobody needs old log entries.
             serves_programs = security is not None or shared
             log_retain = options.log_retain if serves_programs else 0
-            store = self._open_store(settings, join, log_retain, cleanup)
+            store = self._open_store(settings, security, join, log_retain, cleanup)
             network = NoTransport if security is None else _network(store, settings, security, cleanup)
             self.node = self.copy = RaftNode(
                 store,
@@ -219,7 +222,14 @@ class NodeRunner(ThreadRunner):
         if self._node_process is None or self._node_process.users():
             self.node.store.check_files()
 
-    def _open_store(self, settings: NodeSettings, join: Joiner | None, log_retain: int, cleanup: ExitStack) -> Store:
+    def _open_store(
+        self,
+        settings: NodeSettings,
+        security: Security | None,
+        join: Joiner | None,
+        log_retain: int,
+        cleanup: ExitStack,
+    ) -> Store:
         """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
         the node is still a member."""
         directory, address, durability = self.directory, settings.address, settings.options.durability
@@ -255,9 +265,10 @@ class NodeRunner(ThreadRunner):
         except OSError as error:
             raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
         store = Store(connection, file.as_uri(), log_retain=log_retain, mark=mark, file=file, open_files=open_files)
-        members = {*store.members.voters, *store.members.learners}
+        members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
         own = store.identity.address
-        if named_among([own], address) != own:
+        has_moved = named_among([own], address) != own
+        if has_moved and (settings.discover is None or own == NO_NETWORK):
             raise another_address(directory.path, own, address, members == {own})
         if store.promises is not None and settings.discover is None:
             raise ValueError(
@@ -266,6 +277,8 @@ class NodeRunner(ThreadRunner):
             )
         if store.members.excludes(store.identity):
             raise removed(own)
+        if has_moved and security is not None:
+            _move(store, directory.path, settings, security)
         if not (store.members.index or store.log.last_index):
             members = {own}  # the other founders may never have connected, and may be in another cluster
         if join is not None and not joined:
@@ -387,12 +400,35 @@ class NodeRunner(ThreadRunner):
         _of_parents.append(self.node)
 
 
+def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:
+    """Give the node in `store` the address in `settings`. Raises `ValueError` if its cluster doesn't allow that, and
+    `StorageError` if the same node is still running at its old address."""
+    old, address = store.identity.address, settings.address
+    if not store.may_move:
+        raise ValueError(
+            f"{path} belongs to the node {old}, which can't move to {address} yet: all members must first run with "
+            f"discover= and reach feature level {MOVING_LEVEL}. Keep this directory, and open it at {old} until then. "
+            "If that address is gone for good, see `replidict recover --help`, or replace this node with a new one"
+        )
+    for sock in listening(address, settings.listen):  # fail before the directory belongs to this address
+        sock.close()
+    try:
+        with Client(old, security=security, timeout=Timeouts.of(settings.options).handshake, any_name=True) as client:
+            is_running = client.node_id == store.identity.node_id
+    except ReplidictError:
+        is_running = False
+    if is_running:
+        raise refused_copy(path, f"another process is already running as {old}, with the same node id. {COPY_ADVICE}")
+    store.move(address)
+    logger.info("%s: this node has moved here from %s", address, old)
+
+
 def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
     """Return the error for a directory that is opened with `address` but belongs to the node `owner`. `alone` means
     that the owner has no peers."""
     text = (
-        f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node an "
-        "empty directory"
+        f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
+        "another directory"
     )
     if address != NO_NETWORK and alone:
         text += f", or move it to the new one: replidict recover {path} --address {address}"

@@ -54,7 +54,8 @@ class SupersedeNotifier(HelperThread):
         pause, longest = BACKOFF
         while not self._stopping.wait(POLL_INTERVAL * self._node.engine.state.options.election_timeout):
             self._log_throttle.tick(self._node.engine.clock())
-            if address in self._node.engine.state.members.all:
+            state = self._node.engine.state
+            if address in map(state.address_of, state.members.all):
                 continue
             try:
                 with Client(address, security=self._security, timeout=self._timeouts.handshake) as client:

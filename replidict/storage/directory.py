@@ -370,9 +370,12 @@ SUPERSEDED = "superseded"
 how to bring the node back. See `supersede`."""
 
 DIVERGED = "diverged"
-"""If this file exists, the node must not be opened again. The file gives one of three reasons: the node's state
-diverged from the other members; its database diverged from its state in memory; or it lost its disk and then founded
-its cluster a second time. See `leave_note`."""
+"""If this file exists, the node must not be opened again. The file gives the reason: the node's state diverged from
+the other members; its database diverged from its state in memory; it lost its disk and then founded its cluster a
+second time; or it is a copy. See `leave_note`."""
+
+A_COPY = "This directory is a copy, and is not damaged: "
+"""How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
 
 _ID = re.compile(b"[0-9a-f]{32}")
 
@@ -590,6 +593,18 @@ def leave_note(directory: Path, text: str) -> str:
     return ""
 
 
+def is_about_copy(note: str) -> bool:
+    """Whether the text of the file `DIVERGED` says that the directory was refused as a copy, also in the words of
+    release 0.4.0."""
+    return note.startswith((A_COPY, "another process is already running as"))
+
+
+def refused_copy(directory: Path, text: str) -> StorageError:
+    """Return the error for a directory that is a copy of a member's, and leave a note in it. Otherwise a supervisor
+    would restart its process until that gets in, while the original is down."""
+    return StorageError(f"{directory}: {text}{leave_note(directory, A_COPY + text)}")
+
+
 def _write_atomically(path: Path, text: str) -> None:
     """Write a file atomically, so that a crash can't leave it half written. Raises `StorageError`."""
     made = path.with_suffix(".new")
@@ -614,8 +629,8 @@ def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: Init
         "applied": schema.Applied(),
         "log_start": schema.LogStart(),
         "members": beginning.members,
-        "pins": schema.Pins({}),
         **({"joined_at": beginning.members.index} if beginning.members.index else {}),
+        "pins": schema.Pins({}, met_older=False),
     }
     schema.put_metadata(db, metadata if beginning.promises is None else metadata | {"promises": beginning.promises})
 

@@ -8,7 +8,7 @@ import shutil
 import sqlite3
 import tempfile
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
+from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.operating_system import lock
 from replidict.storage import directory, schema
@@ -85,6 +86,12 @@ class Inspected:
     damage: str | None
     """Why the node would not start from this disk, or None."""
 
+    refused_copy: str | None
+    """Why the directory was refused as a copy of a member's, or None."""
+
+    addresses: Mapping[str, str]
+    """The last known addresses of the members that have moved, including this node, by node id."""
+
     superseded: str | None
     """Why the node must not be opened again, or None."""
 
@@ -110,6 +117,11 @@ class Inspected:
     def removed(self) -> bool:
         """Whether this node knows that it was removed for good."""
         return self.settled.excludes(self.identity)
+
+    def addresses_of(self, names: Iterable[str], members: schema.Members | None = None) -> list[str]:
+        """Return the last known addresses of the members with these names in `members`, or in the last configuration."""
+        node_ids = (members or self.members).node_ids
+        return [self.addresses.get(node_ids.get(name, "")) or without_id(name) for name in names]
 
 
 @contextmanager
@@ -173,13 +185,17 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             level = _level(db, committed)
             machine = StateMachine(DEFAULT_CODEC)
             damage = damage or _damage(db, file, mark, machine)
-            damage = damage or (read_note(diverged) if diverged.exists() else None)
+            why = read_note(diverged) if diverged.exists() else ""
+            refused_copy = why if directory.is_about_copy(why) else None
+            damage = damage or (None if refused_copy else why or None)
+            identity = metadata["identity"]
+            addresses = _addresses(db) | {identity.node_id: identity.address}
     except (KeyError, *directory.FAILURES) as error:
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
-        path, metadata["identity"], metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
+        path, identity, metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
         first, last_index, last_term, committed, entries,
-        written, sizes[0], sizes[1], level, machine.digested[1] or None, damage,
+        written, sizes[0], sizes[1], level, machine.digested[1] or None, damage, refused_copy, addresses,
         read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
         metadata.get("recovered"), metadata.get("joined_at", 0),
     )  # fmt: skip
@@ -225,6 +241,16 @@ def _log(
     (last_term,) = db.execute("SELECT term FROM log WHERE idx = ?", (last_index,)).fetchone()
     entries = [Entry(*row[:3]) for row in log_rows(db, number, last_index + 1 - last, last_index)]
     return first, last_index, last_term, committed, entries
+
+
+def _addresses(db: sqlite3.Connection) -> dict[str, str]:
+    """Return the addresses of the peers that have moved, or none if that row is damaged."""
+    try:
+        return dict(
+            schema.read_metadata(db.execute("SELECT name, data FROM fact WHERE name = 'pins'"))["pins"].addresses
+        )
+    except (KeyError, *directory.FAILURES):
+        return {}
 
 
 def _configurations(
@@ -316,7 +342,7 @@ class Survivors:
     def missing(self) -> list[str]:
         """The addresses of the voters whose disks are missing."""
         members = self.furthest.members
-        return [address for address in members.voters if address not in _voters(members, self.nodes)]
+        return self.furthest.addresses_of(name for name in members.voters if name not in _voters(members, self.nodes))
 
     @property
     def nodes(self) -> Sequence[Inspected]:
@@ -360,6 +386,8 @@ class Survivors:
                     "Leave it out, and name only the directories of members. If no cluster was ever founded, nothing "
                     "needs to be recovered: start the node again, and `replidict status` says what it is waiting for"
                 )
+            if node.refused_copy is not None:
+                return StorageError(f"{node.path} may lack acknowledged writes. {node.refused_copy}")
         if self.chosen.superseded is not None:
             return RemovedError(f"{self.chosen.path} must not be used again. {self.chosen.superseded}")
         seen: dict[str, Inspected] = {}
@@ -407,7 +435,9 @@ class Survivors:
         today = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         certain = self.certain and (before is None or before.certain)
         known = (self.chosen.settled, *self.chosen.between)
-        members = sorted({address for each in known for address in (*each.voters, *each.learners)})
+        members = sorted(
+            {address for each in known for address in self.chosen.addresses_of((*each.voters, *each.learners), each)}
+        )
         index = self.chosen.members.index
         recovered = schema.Recovered(old.cluster_id, today, certain, old.node_id, old.address, index, members, before)
         # If the recovery fails, the other disks must not stay superseded by a cluster that doesn't exist.
@@ -432,8 +462,8 @@ class Survivors:
             "identity": new,
             "vote": schema.Vote(term, None, chosen.vote.cuts),
             "members": schema.Members(index, alone.voters, [], alone.node_ids),
-            "pins": schema.Pins({}),
             "joined_at": 0,
+            "pins": schema.Pins({}, met_older=False),
         }
         with closing(connect(file, "fsync")) as db:
             try:
@@ -460,10 +490,13 @@ class Survivors:
 
 
 def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:
-    """Return the addresses of the voters whose disks are among `nodes`. A different node at a voter's address does not
+    """Return the names of the voters whose disks are among `nodes`. A different node at a voter's address does not
     count."""
-    who = {node.identity.address: node.identity.node_id for node in nodes}
-    return {each for each in members.voters if each in who and members.node_ids.get(each, who[each]) == who[each]}
+    who, node_ids = (
+        {node.identity.address: node.identity.node_id for node in nodes},
+        {n.identity.node_id for n in nodes},
+    )
+    return {name for name in members.voters if members.node_ids.get(name, who.get(name)) in node_ids}
 
 
 @contextmanager

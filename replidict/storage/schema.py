@@ -18,7 +18,7 @@ import msgspec
 from replidict.autopilot_state import AutopilotState
 from replidict.machine import commands as cmd
 from replidict.protocol.discovery_messages import Promises
-from replidict.protocol.peer_messages import Entry
+from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.version import LEVEL
 
 # -- records ----------------------------------------------------------------------------------------------------------
@@ -39,6 +39,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """Empty until a node with `discover=` has become a member."""
     node_id: str
     address: str
+    """The address at which the node was last opened."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
@@ -99,19 +100,33 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
         """Whether this configuration shows that the node was removed for good. A forgotten node may come back."""
         if not node.cluster_id:
             return False  # it has never been a member
+        if node.node_id in self.node_ids.values():
+            return False
         is_member = node.address in (*self.voters, *self.learners)
         if self.autopilot is None:
             return not is_member
-        if is_member:  # the leader may have given its address to another node
-            return self.node_ids.get(node.address, node.node_id) != node.node_id
+        if is_member and node.address not in self.node_ids:
+            return False
         return self.autopilot.find_forgotten(node.node_id) is None
+
+    def known_ids(self) -> set[str]:
+        """Return the node ids of the members, including the forgotten ones."""
+        forgotten = [] if self.autopilot is None else self.autopilot.forgotten
+        return {*self.node_ids.values(), *(each.node_id for each in forgotten)}
 
 
 class Pins(msgspec.Struct, frozen=True, array_like=True):
-    """Maps each peer's address to the id of the node that was first seen there. This detects a node that has lost its
-    disk, because such a node comes back with a different id."""
+    """What a node has found out about its peers by itself."""
 
     node_ids: dict[str, str]
+    """Maps each peer's name to the id of the node that was first seen under it. This detects a node that has lost its
+    disk, because such a node comes back with a different id."""
+    addresses: dict[str, str] = {}
+    """The addresses of members that have moved, by node id, with the most recent move last (see `raft.addresses`)."""
+    acknowledged: dict[str, Acknowledged] = {}
+    """What members had stored when their last connection ended, by node id."""
+    met_older: bool = True
+    """Whether a release in which members can't move has written this file, or was a peer of this node."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):

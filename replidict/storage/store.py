@@ -23,11 +23,13 @@ from math import inf
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from replidict.errors import StorageError
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.discovery_messages import Promises
-from replidict.protocol.peer_messages import Entry
+from replidict.protocol.member_names import MOVING_LEVEL
+from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import ballast, directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
@@ -102,8 +104,8 @@ class Store:
             self.applied: schema.Applied = metadata["applied"]
             self.members: schema.Members = metadata["members"]
             """The most recent configuration that is known to be committed."""
-            self.pins: dict[str, str] = metadata["pins"].node_ids
-            """The node ids of the members that this node has seen so far, by address."""
+            self.pins: schema.Pins = metadata["pins"]
+            """Other threads read this, so it is replaced, never changed."""
             self.recovered: schema.Recovered | None = metadata.get("recovered")
             self.joined_at: int = metadata.get("joined_at", 0)
             """How long the log was when this node joined. 0 for a founder, and for a node that joined before 0.5.0."""
@@ -164,22 +166,63 @@ class Store:
 
     def set_members(self, members: schema.Members) -> None:
         """Set the configuration, which must be committed. The next `commit` writes it."""
+        removed = self.members.known_ids() - members.known_ids()
         self.members = members
         # Forget the ids of removed members, because a node that joins later at the same address has another id.
         listed = {*members.voters, *members.learners}
-        self.pins = {address: node_id for address, node_id in self.pins.items() if address in listed}
+        self._set_pins(node_ids={name: node_id for name, node_id in self.pins.node_ids.items() if name in listed})
+        self._set_pins(
+            addresses={node_id: each for node_id, each in self.pins.addresses.items() if node_id not in removed},
+            acknowledged={node_id: each for node_id, each in self.pins.acknowledged.items() if node_id not in removed},
+        )
+
+    def set_address(self, node_id: str, address: str) -> None:
+        """Set the address of another member. The next `commit` writes it."""
+        others = {other: each for other, each in self.pins.addresses.items() if other != node_id}
+        self._set_pins(addresses={**others, node_id: address})
+
+    def set_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
+        """Set what another member is known to have stored. The next `commit` writes it."""
+        self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
+
+    def note_peer(self, level: int) -> None:
+        """Record that the release of a peer supports this feature level, for `may_move`."""
+        if level < MOVING_LEVEL and not self.pins.met_older and self.members.autopilot is not None:
+            self._set_pins(met_older=True)
+
+    def _set_pins(self, **changes: object) -> None:
+        self.pins = replace(self.pins, **changes)
         self.term_pending = True
+
+    @property
+    def may_move(self) -> bool:
+        """Whether the other members will recognize this node at another address. A cluster that this release has
+        founded needs a moment to raise its level, and its nodes need not wait for that."""
+        if self.promises is not None:
+            return True
+        is_known = self.members.autopilot is not None and self.identity.node_id in self.members.known_ids()
+        return is_known and (self.format.level >= MOVING_LEVEL or not self.pins.met_older)
+
+    def move(self, address: str) -> None:
+        """Write that this node has another address. An older release would take a moved member for a removed one, so it
+        can no longer open the file."""
+        identity = replace(self.identity, address=address)
+        with self._write(), self._transaction():
+            self._put_metadata(identity=identity)
+            if self.promises is None:
+                self.format.upgrade_to(MOVING_LEVEL)
+        self.identity = identity
 
     def pin(self, address: str, node_id: str) -> str | None:
         """Store the id of the node at an address. Returns an error message if another node was seen there before."""
-        known = self.pins.get(address)
+        known = self.pins.node_ids.get(address)
         if known == node_id:
             return None
         if known is not None:
             return schema.another_node(address, known, node_id)
-        self.pins[address] = node_id
+        self.pins = replace(self.pins, node_ids={**self.pins.node_ids, address: node_id})
         with self._write(), self._transaction():
-            self._put_metadata(pins=schema.Pins(self.pins))
+            self._put_metadata(pins=self.pins)
         return None
 
     def save_promises(self, promises: Promises) -> None:
@@ -241,7 +284,7 @@ class Store:
                 if self.format.level < LEVEL:
                     self.format.upgrade_for(self.log.appended)
             if self.term_pending:
-                self._put_metadata(vote=self._vote, members=self.members, pins=schema.Pins(self.pins))
+                self._put_metadata(vote=self._vote, members=self.members, pins=self.pins)
             if explicit:
                 db.execute("COMMIT")
             self.commits += 1
@@ -624,7 +667,7 @@ class Store:
         self._put_metadata(
             applied=applied,
             members=self.members,
-            pins=schema.Pins(self.pins),
+            pins=self.pins,
             log_start=schema.LogStart(applied.index, applied.term),
             vote=self._vote,
         )

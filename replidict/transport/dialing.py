@@ -46,10 +46,12 @@ MISSED_AFTER = 5.0  # seconds
 
 
 class Pair:
-    """The connections between this node (`me`) and one peer."""
+    """The connections between this node, whose address is `me`, and one peer."""
 
-    def __init__(self, me: str, node: Node, now: float) -> None:
-        self.node, self.greater = node, me > node.id
+    def __init__(self, me: str, node: Node, address: str, now: float) -> None:
+        self.node, self._me = node, me
+        self.address = address
+        """Where the peer was last seen. `node.id` is its name."""
         self.live: SocketConnection | None = None
         """The connection that the engine uses."""
         self.calling: SocketConnection | None = None
@@ -69,9 +71,14 @@ class Pair:
         self._met = False  # whether the peer has ever connected
         self._missed_since = inf
 
+    @property
+    def greater(self) -> bool:
+        """Whether this side has the greater address."""
+        return self._me > self.address
+
     def should_call(self, now: float) -> bool:
         """Whether this side should connect now (rule 1)."""
-        if self.live is not None or self.calling is not None or self.coming is not None:
+        if self.live is not None or self.calling is not None or self.coming is not None or self.address == self._me:
             return False
         return self.greater or now >= self._turned_at + MISSED_CALL
 
@@ -80,8 +87,9 @@ class Pair:
         mine = self.live is not None and self.live.called is not None
         return self.greater and mine and now < self._turned_at + MISSED_CALL
 
-    def opened(self, connection: SocketConnection, now: float) -> None:
+    def opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
+        self.address, self.lookup = address, None
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
         self.targets, self._pause = [], PAUSE_FIRST
         self._logged.clear()
@@ -99,7 +107,7 @@ class Pair:
         kind has already been logged (rule 3)."""
         self._wait(now)
         level = logging.INFO if code == "crossed" else logging.WARNING
-        if code in ("occupied", "early") or (code == "absent" and not self._met):
+        if code in ("occupied", "early", "moved") or (code == "absent" and not self._met):
             # At first, these are normal: the founders don't all start at the same moment, and a connection from before
             # a restart may not have timed out yet.
             self._missed_since = min(self._missed_since, now)
@@ -137,17 +145,17 @@ class Dialing:
     def __init__(
         self,
         loopback_only: bool,
-        add: Callable[[socket.socket, str, str, float], SocketConnection],
+        add: Callable[[socket.socket, str, Pair, float], SocketConnection],
         log_throttle: LogThrottle,
         timeouts: Timeouts,
     ) -> None:
         """`add` creates a `SocketConnection`. Its arguments are a socket that is already connecting, the peer's host,
-        the peer's address, and the time by which the socket must be connected."""
+        the peer, and the time by which the socket must be connected."""
         self._loopback_only, self._add, self._log_throttle = loopback_only, add, log_throttle
         self._timeout = timeouts.connect
         self._threads: list[CallInThread[Any]] = []  # not finished yet
         self.probes: dict[str, CallInThread[bool]] = {}
-        """The running probes, by address."""
+        """The running probes, by the peer's name."""
 
     def call(self, peer: Pair, now: float) -> bool:
         """Start connecting to a peer, if that is possible now. Returns whether an attempt was started. If not,
@@ -155,10 +163,10 @@ class Dialing:
         if now < peer.due:
             return False
         try:
-            host, port = split_address(peer.node.id)
+            host, port = split_address(peer.address)
             peer.targets = peer.targets or self._find(peer, host, port, now)
             if peer.targets:
-                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer.node.id, now + self._timeout)
+                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer, now + self._timeout)
                 return True
             if now >= peer.looked_up_since + MISSED_AFTER:
                 self.failed(peer, now, "lookup", "its name is still being looked up")
@@ -190,21 +198,21 @@ class Dialing:
 
     def log(self, peer: Pair, now: float, level: int, text: str) -> None:
         """Log why there is no connection."""
-        address = peer.node.id
+        address = peer.address
         self._log_throttle.log(address, now, f"no connection to {address}: {text}", level, LINES_PER_PEER)
 
     def connected(self, address: str, now: float) -> None:
         """Log that a peer is connected."""
         self._log_throttle.log(address, now, f"connected to {address}", logging.INFO, LINES_PER_PEER)
 
-    def probe(self, address: str) -> None:
-        """Start checking whether a process is listening at an address."""
-        host, port = split_address(address)
+    def probe(self, peer: Pair) -> None:
+        """Start checking whether a process is listening at a peer's address."""
+        host, port = split_address(peer.address)
         if not self._loopback_only or is_loopback(host):
-            self.probes[address] = self._begin(partial(refuses, host, port, self._timeout), "replidict-probe")
+            self.probes[peer.node.id] = self._begin(partial(refuses, host, port, self._timeout), "replidict-probe")
 
     def take_refused(self) -> list[str]:
-        """Remove the probes that have finished. Returns the addresses that refuse connections."""
+        """Remove the probes that have finished. Returns the names of the peers that refuse connections."""
         refused = []
         for address, probe in list(self.probes.items()):
             if probe.done():

@@ -16,7 +16,7 @@ import msgspec
 from replidict.errors import ReplidictError, printable
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
-from replidict.protocol.peer_messages import Message, Process, decode, encode
+from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
 from replidict.security import Security, split_address
 from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame, hkdf
 from replidict.version import OLDEST, THIS, Release
@@ -45,7 +45,7 @@ class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class Hello(Preamble, frozen=True, tag=1):
     """The first frame that each side sends, with its identity and a nonce. Release 0.1.0 does not send the fields after
-    `nonce`, and releases before 0.4.0 send neither `process_id` nor `keeps_copy`."""
+    `nonce`, releases before 0.4.0 send neither `process_id` nor `keeps_copy`, and 0.4.0 sends no `last_index`."""
 
     mode: Literal["plain", "secret", "tls"]
     cluster_id: _Text
@@ -57,6 +57,8 @@ class Hello(Preamble, frozen=True, tag=1):
     may_hold_lease: bool = True
     process_id: _Text = ""
     keeps_copy: bool = False
+    last_index: Number = NUMBER_MAX
+    """The index of the last entry in the sender's log."""
 
     @property
     def process(self) -> Process:
@@ -148,7 +150,7 @@ PING, CLOSE = b"\x00", b"\x01"
 
 _REFUSALS = frozenset(
     {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied", "early"}
-)
+) | {"moved"}
 """The error codes that a session accepts in `Refused`."""
 
 CREDENTIALS = frozenset({"secret", "mode", "certificate", "name", "tls"})
@@ -176,6 +178,8 @@ class NodeIdentity:
     """Whether this client is a connected process."""
     old_clusters: frozenset[str] = frozenset()
     """The ids of the clusters from which this node has recovered its own."""
+    last_index: int = 0
+    """The index of the last entry in the node's log."""
 
 
 def new_process_id() -> str:
@@ -228,6 +232,8 @@ class WireSession:
         farewell: Returns the message for an authenticated node that is refused with the code "member", or None to send
             only the reason.
         any_name: For a client: check the certificate against the address that the node claims, not against `called`.
+        is_another: Returns whether the node that has answered with this `Hello` is another member than the one that
+            this side has called.
     """
 
     def __init__(
@@ -241,6 +247,7 @@ class WireSession:
         admit: Callable[[Hello], tuple[str, str] | None] = lambda hello: None,
         farewell: Callable[[], Message | None] = lambda: None,
         any_name: bool = False,
+        is_another: Callable[[Hello], bool] = lambda hello: False,
     ) -> None:
         self.state = SessionState.AWAIT_HELLO if called is None else SessionState.CALLING
         self.peer: Hello | None = None
@@ -257,11 +264,13 @@ class WireSession:
         self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._me, self._security, self._key, self._called = me, security, key, called
         self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
+        self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
-        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id, me.keeps_copy)
+        how = me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index
+        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, *how)
         self._hello: bytes = encode(hello)
         self._proofs = [b"", b""]  # this side's, and the one expected from the peer
         self._refusal_macs = [b"", b""]  # likewise
@@ -473,6 +482,8 @@ class WireSession:
         elif hello.address != self._called:
             self._refuse("address", f"the node at {self._called} calls itself {it}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
+        elif self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's
+            self._refuse("moved", f"another member has the address {it} now")
         self.peer = hello
 
     def _check_name(self, address: str) -> None:

@@ -60,7 +60,20 @@ logger = Logger(__name__)
 
 
 class MemberInterface(Protocol):
-    """What the transport needs from the engine."""
+    """What the transport needs from the engine. The engine knows a member by its name, which is its address unless the
+    member has moved (see `raft.addresses`)."""
+
+    def name_of(self, node_id: str, address: str) -> str | None:
+        """Return the name of the node with this id at this address, or None if it can't be a member."""
+
+    def address_of(self, name: str) -> str:
+        """Return the address at which to call a member."""
+
+    def last_index(self) -> int:
+        """Return the index of the last entry in this node's log."""
+
+    def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
+        """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""
 
     def identity_refusal(self, address: str, node_id: str) -> str | None:
         """Return why the node with this id is refused at this address, or None if it is accepted."""
@@ -71,8 +84,8 @@ class MemberInterface(Protocol):
     def process_refusal(self, address: str, process: Process) -> tuple[str, str] | None:
         """Return why this process of a member is refused, as (code, text), or None if it is accepted."""
 
-    def identify(self, address: str, process: Process) -> None:
-        """Called with the process of a peer, just before its connection is reported."""
+    def identify(self, name: str, process: Process, address: str) -> None:
+        """Called with the process and the address of a peer, just before its connection is reported."""
 
     def on_message(self, address: str, message: Message) -> None:
         """Called with each message from a connected peer."""
@@ -96,20 +109,47 @@ class MemberInterface(Protocol):
     def on_identity_conflict(self, witness: str) -> None:
         """Called when an authenticated node reports that it knows this node's address under another node id."""
 
-    def on_duplicate(self, witness: str) -> None:
-        """Called when an authenticated node reports that another process is running as this node."""
+    def on_duplicate(self, witness: str, why: str) -> None:
+        """Called when an authenticated node reports that this node's directory is a copy."""
 
 
-def refusal(engine: MemberInterface, address: str, process: Process, release: Release) -> tuple[str, str] | None:
+class Introduction(Protocol):
+    """What a node says about itself in the handshake."""
+
+    @property
+    def address(self) -> str:
+        """Where it listens."""
+
+    @property
+    def process(self) -> Process:
+        """Its process."""
+
+    @property
+    def release(self) -> Release:
+        """Its release."""
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry in its log."""
+
+
+def refusal(engine: MemberInterface, name: str, hello: Introduction) -> tuple[str, str] | None:
     """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member."""
-    # This comes first, because the engine records the release and the node id that it is asked about.
-    if (refused := engine.process_refusal(address, process)) is not None:
+    # These come first, because the engine records the release and the node id that it is asked about.
+    if (refused := engine.process_refusal(name, hello.process)) is not None:
         return refused
-    if (too_old := engine.release_refusal(address, release)) is not None:
+    if (outdated := engine.log_refusal(hello.process.node_id, hello.address, hello.last_index)) is not None:
+        return "duplicate", f"this node lacks writes that it has acknowledged: {outdated}"
+    if (too_old := engine.release_refusal(name, hello.release)) is not None:
         return "version", too_old
-    if (problem := engine.identity_refusal(address, process.node_id)) is not None:
+    if (problem := engine.identity_refusal(name, hello.process.node_id)) is not None:
         return "identity", problem
     return None
+
+
+def is_another(engine: MemberInterface, called: str, hello: Introduction) -> bool:
+    """Whether the node that answers a call to the member `called` is another member."""
+    return engine.name_of(hello.process.node_id, called) not in (None, called)
 
 
 def _is_forgotten(session: WireSession) -> bool:
@@ -161,7 +201,8 @@ class TcpTransport(Transport):
         self._destroyed = self._has_left = False
         self._cut = frozenset[str]()
         for node in other_nodes:
-            self.addNode(node)
+            if node.id != identity.address:
+                self.addNode(node)
         self._listener = Listener(identity.address, listen, poller, clock, self._on_call, self._log_throttle)
 
     # -- called by the engine ---------------------------------------------------------------------------------------
@@ -169,8 +210,8 @@ class TcpTransport(Transport):
     @override
     def addNode(self, node: Node) -> None:
         """Accept connections from a node, and connect to it if this side is the initiator (see `dialing`)."""
-        if not self._has_left and node.id != self._me.address and node.id not in self._peers:
-            self._peers[node.id] = Pair(self._me.address, node, self._clock())
+        if not self._has_left and node.id not in self._peers:
+            self._peers[node.id] = Pair(self._me.address, node, self._engine.address_of(node.id), self._clock())
             self._tick_by(-inf)
 
     @override
@@ -230,7 +271,7 @@ class TcpTransport(Transport):
         """Check whether a process still listens at the address of a node that closed its connection."""
         peer = self._peers.get(node.id)
         if peer is not None and peer.live is None and node.id not in self._cut and not self._destroyed:
-            self._dialing.probe(node.id)
+            self._dialing.probe(peer)
             self.due = -inf
 
     def tick(self, now: float) -> None:
@@ -312,7 +353,7 @@ class TcpTransport(Transport):
         elif connection.client is not None:
             self.clients.check_room(connection.client)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
-            self._expect(connection, session.peer.address)
+            self._expect(connection, session.peer)
 
     def _open(self, connection: SocketConnection) -> None:
         """Called when both sides have accepted each other. Tells the engine about a new peer, and `Clients` about a new
@@ -332,7 +373,7 @@ class TcpTransport(Transport):
             self._send_and_close(connection, frame(encode(session.farewell), self._tag_bytes))
             return
         assert session.peer is not None
-        peer, process = self._peers.get(session.peer.address), session.peer.process
+        peer, process = self._pair_of(session.peer), session.peer.process
         if peer is None or peer.node.id in self._cut:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
@@ -347,18 +388,21 @@ class TcpTransport(Transport):
         self._dialing.probes.pop(address, None)
         if peer.calling is not None and peer.calling is not connection:
             self._traffic.fail(peer.calling, "replaced", "the peer made one first")
-        peer.opened(connection, now)
+        peer.opened(connection, session.peer.address, now)
         connection.node = peer.node
         connection.on_message = partial(self._engine.on_message, address)
         self._announced[address] = connection
-        self._dialing.connected(address, now)
-        self._engine.identify(address, process)
+        self._dialing.connected(peer.address, now)
+        self._engine.identify(address, process, peer.address)
         self._onNodeConnected(peer.node)
 
-    def _expect(self, connection: SocketConnection, address: str) -> None:
+    def _pair_of(self, hello: Hello) -> Pair | None:
+        """Return the peer that has sent this `Hello`, or None if that node is not a member."""
+        return self._peers.get(self._engine.name_of(hello.node_id, hello.address) or "")
+
+    def _expect(self, connection: SocketConnection, hello: Hello) -> None:
         """Record that this side has accepted a peer's incoming connection. The peer has yet to accept this side."""
-        peer = self._peers.get(address)
-        if peer is not None:
+        if (peer := self._pair_of(hello)) is not None:
             peer.coming = connection
             # If both nodes are connecting at the same time, the one with the greater address closes its own connection
             # (see rule 2 in `dialing`). That is safe, because the other node does not use a connection before it has
@@ -381,10 +425,9 @@ class TcpTransport(Transport):
 
     def _forget(self, connection: SocketConnection) -> None:
         """Remove a connection from the clients and from `Pair.coming`."""
-        hello = connection.session.peer
-        peer = self._peers.get(hello.address) if hello is not None else None
-        if peer is not None and peer.coming is connection:
-            peer.coming = None
+        for peer in self._peers.values():
+            if peer.coming is connection:
+                peer.coming = None
         if connection.client is not None:
             self.clients.gone(connection.client)
             connection.client = None
@@ -403,9 +446,8 @@ class TcpTransport(Transport):
         if code == "identity" and by_peer and connection.session.proven and connection.session.peer is not None:
             self._engine.on_identity_conflict(connection.session.peer.address)
         if code == "duplicate" and by_peer and connection.session.peer is not None:
-            self._engine.on_duplicate(connection.session.peer.address)
-        address = connection.called if connection.node is None else connection.node.id
-        peer = self._peers.get(address) if address is not None else None
+            self._engine.on_duplicate(connection.session.peer.address, text)
+        peer = next((each for each in self._peers.values() if connection in (each.live, each.calling)), None)
         if peer is None:
             self._complain(connection, code, text)
             return
@@ -413,7 +455,7 @@ class TcpTransport(Transport):
         if peer.live is connection:
             brief = peer.lost(now)
             if code in ("protocol", "tag", "tls"):
-                self._log_throttle.log(peer.node.id, now, f"dropped {peer.node.id}: {text}")
+                self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
             else:
                 level = logging.INFO if code == "dropped" or (code == "closed" and brief) else logging.WARNING
                 self._dialing.log(peer, now, level, text)
@@ -427,7 +469,7 @@ class TcpTransport(Transport):
     def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
         engine has refused the process, which the engine logs itself."""
-        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early", "left"):
+        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early", "left", "moved"):
             return
         session = connection.session
         who = connection.remote
@@ -472,24 +514,27 @@ class TcpTransport(Transport):
 
     # -- accepting --------------------------------------------------------------------------------------------------
 
-    def _add(self, sock: socket.socket, remote: str, called: str | None, deadline: float) -> SocketConnection:
+    def _add(self, sock: socket.socket, remote: str, peer: Pair | None, deadline: float) -> SocketConnection:
+        """Begin the handshake on a socket. `peer` is the member that this side has called, if any."""
+        called = None if peer is None else peer.address
         session = WireSession(
-            self._me,
+            replace(self._me, last_index=self._engine.last_index()),
             self._security,
             self._key,
             called=called,
             max_frame_bytes=self._max_frame_bytes,
-            admit=self._admit,
+            admit=partial(self._admit, peer),
             farewell=self._engine.members_are,
+            is_another=lambda hello: peer is not None and is_another(self._engine, peer.node.id, hello),
         )
         connection = SocketConnection(sock, session, remote, called, deadline)
         self._traffic.add(connection)
         self._tick_by(deadline)
         return connection
 
-    def _admit(self, hello: Hello) -> tuple[str, str] | None:
+    def _admit(self, called: Pair | None, hello: Hello) -> tuple[str, str] | None:
         """Return why an authenticated node is refused, as (code, text), or None if it is accepted."""
-        address, peer = hello.address, self._peers.get(hello.address)
+        address, peer = hello.address, called or self._pair_of(hello)
         if self._has_left:
             return "left", f"{self._me.address} has left the cluster: see its log for the reason"
         if peer is None:
@@ -498,8 +543,8 @@ class TcpTransport(Transport):
         if peer.crossed(self._clock()):
             return "crossed", f"{self._me.address} and {address} called each other, and one call is enough"
         if peer.live is None:
-            self._report_lost(address)  # the old connection may have failed in this very poll
-        return refusal(self._engine, address, hello.process, hello.release)
+            self._report_lost(peer.node.id)  # the old connection may have failed in this very poll
+        return refusal(self._engine, peer.node.id, hello)
 
     def _on_call(self, sock: socket.socket, remote: str) -> None:
         """Handle a connection that the listener has accepted."""

@@ -55,8 +55,8 @@ class AutopilotChecks:
             return False
         if any(machine.address in link for link in (*network.blocked, *network.slow, *network.bandwidth)):
             return False
-        others = [self._cluster.machines.get(address) for address in engine.peers]
-        return all(engine.peers[other.address].connected for other in others if other is not None and other.alive)
+        running = {other.member for other in self._cluster.machines.values() if other.alive}
+        return all(peer.connected for name, peer in engine.peers.items() if name in running)
 
     def appended(self, leader: Machine, entries: Sequence[Entry]) -> None:
         """Called before a leader appends new entries."""

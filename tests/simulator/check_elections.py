@@ -46,7 +46,7 @@ class ElectionChecks:
             vote = term, self._members.identity(members, address)
             # The candidate's own vote is on its disk before it requests others. Another voter's vote may already have
             # been replaced on disk by a later one.
-            if machine.address in (self._stored.get(vote), self._sent.get(vote)):
+            if machine.member in (self._stored.get(vote), self._sent.get(vote)):
                 voters.append(address)
         if not members.is_majority(voters):
             raise Violation(

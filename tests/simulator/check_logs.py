@@ -75,7 +75,9 @@ class LogChecks:
             raise Violation(
                 "durability", f"{machine.address} acknowledges {index}; on disk up to {shadow.last_index()}"
             )
-        node = self._cluster.machines[leader].node
+        assert machine.node is not None
+        node_id = machine.node.engine.peers[leader].node_id
+        node = next((each.node for each in self._cluster.machines.values() if each.disk.node_id == node_id), None)
         if node is None or node.engine.state.term != reply.term or not node.engine.state.is_leader:
             return
         expected = node.engine.log.term_at(index)
@@ -103,7 +105,7 @@ class LogChecks:
         """
         assert machine.node is not None
         engine = machine.node.engine
-        for address in engine.state.members.all - {machine.address}:
+        for address in engine.state.members.all - {machine.member}:
             index = engine.peers[address].match_index
             if index != matches.get(address, 0):
                 matches[address] = index

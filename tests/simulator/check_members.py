@@ -57,7 +57,7 @@ class MemberChecks:
     def is_member(self, machine: Machine) -> bool:
         """Whether this machine, with its current disk, is a member in the last committed configuration."""
         latest = self.latest
-        return machine.address in latest.all and self.identity(latest, machine.address) == machine.disk.node_id
+        return any(self.identity(latest, name) == machine.disk.node_id for name in latest.all)
 
     def holders(self, members: MemberSet, index: int, term: int) -> list[str]:
         """Return the voters that have an entry on their disk, or had it when the disk was lost."""
@@ -100,7 +100,7 @@ class MemberChecks:
             raise Violation("one voter at a time", who)
         if not members.voters - before.voters <= before.learners:
             raise Violation("learners first", who)
-        if machine.address not in members.voters:
+        if machine.member not in members.voters:
             raise Violation("hand over first", f"{who}: it would not be a voter itself")
         for address in before.all & members.all:
             if before.node_ids.get(address) not in (None, members.node_ids.get(address)):

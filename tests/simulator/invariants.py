@@ -222,7 +222,7 @@ class Checker(Observer):
         elif kind is RequestVote:
             assert isinstance(message, RequestVote)
             if not message.pre:
-                self.elections.vote_sent(machine, message.term, machine.address)
+                self.elections.vote_sent(machine, message.term, machine.member)
         elif kind is VoteReply:
             assert isinstance(message, VoteReply)
             if message.granted and not message.pre:

@@ -127,7 +127,7 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
     one = Rig(tmp_path / "n", founders=["local", "other"])
     assert one.store.pin("other", "a disk") is None
     one.install(made)
-    assert dict(one.store.pins) == {}
+    assert one.store.pins.node_ids == {}
     with after_a_crash(one) as again:
         assert again.store.members.voters == ["local"]
         assert again.store.pin("other", "another disk") is None

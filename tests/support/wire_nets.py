@@ -117,8 +117,10 @@ class Host:
         self.identity_refusal, self.members_are = admit, farewell
         self.release_refusal = lambda address, release: None
         self.process_refusal = lambda address, process: None
-        self.identify = lambda address, process: None
-        self.on_partial_message, self.on_duplicate = self.partial.append, self.duplicate_for.append
+        self.identify = self.log_refusal = lambda *arguments: None
+        self.name_of, self.address_of, self.last_index = lambda node_id, address: address, str, int
+        self.on_partial_message = self.partial.append
+        self.on_duplicate = lambda witness, why: self.duplicate_for.append(witness)
         self.on_non_member, self.on_identity_conflict = self.members.append, self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append

@@ -221,6 +221,9 @@ class Machine:
     def __init__(self, cluster: World, address: str, beginning: InitialState) -> None:
         self.cluster = cluster
         self.address = address
+        """The machine's first address, by which the simulator knows it."""
+        self.location = address
+        """The address at which the node is opened (see `move`)."""
         self.endpoint = address
         """The machine's name on the network. It differs from the address only for a clone."""
         self.name = split_address(address)[0]
@@ -287,6 +290,21 @@ class Machine:
         self.disk = self._new_disk(beginning)
         self.removed = self.diskless = False
 
+    def move(self, address: str) -> None:
+        """Give the machine another address, while the process is not running."""
+        assert self.node is None
+        self.cluster.trace.note(self.address, "moves to", address)
+        network = self.cluster.network
+        if network.endpoint_at(self.location) == self.endpoint:
+            network.listening[self.location] = None
+        self.location, network.listening[address] = address, self.endpoint
+
+    @property
+    def member(self) -> str:
+        """The name of the running node among the members."""
+        assert self.node is not None
+        return self.node.engine.state.address
+
     # -- clock ------------------------------------------------------------------------------------------------------
 
     @property
@@ -344,6 +362,9 @@ class Machine:
         options = cluster.options
         try:
             self._store = Store(self.disk.connect(), self.disk.uri, log_retain=options.log_retain)
+            if self._store.identity.address != self.location:
+                assert self._store.may_move
+                self._store.move(self.location)
             self.node = SimulatedNode(
                 self._store,
                 codec=DEFAULT_CODEC,
@@ -389,7 +410,8 @@ class Machine:
     def _transport(self, *arguments: Any) -> SimulatedTransport:
         cluster, on_send = self.cluster, partial(self.cluster.observer.sent, self)
         process_id = f"{cluster.loop.now:016.6f} {self.endpoint} {self.incarnation}"
-        hello = SimulatedHello(Process(self.disk.node_id, process_id), self.release, cluster.options.lease_reads)
+        process = Process(self.disk.node_id, process_id)
+        hello = SimulatedHello(process, self.release, cluster.options.lease_reads, self.location)
         self.transport = SimulatedTransport(cluster.network, self.endpoint, hello, on_send, *arguments)
         return self.transport
 
@@ -632,8 +654,9 @@ class World:
         """Let a machine call an address, to find out which node answers there."""
 
         def answer() -> str:
-            network, called, ends = self.network, self.machines.get(address), (caller.endpoint, address)
-            is_blocked = network.blocked[ends] or network.blocked[address, caller.endpoint]
+            network, endpoint = self.network, self.network.endpoint_at(address)
+            called, ends = self.machines.get(endpoint), (caller.endpoint, endpoint)
+            is_blocked = network.blocked[ends] or network.blocked[endpoint, caller.endpoint]
             node_id = self.answers_at.get(address) or (called.disk.node_id if called and called.reachable else None)
             if node_id is None or is_blocked or network.refusing[frozenset(ends)]:
                 raise ReplidictError(f"no connection to {address}")

@@ -16,7 +16,7 @@ from typing_extensions import override
 from replidict.protocol.peer_messages import MembersAre, Message, Process, decode, encode
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
-from replidict.transport.tcp_transport import MemberInterface, refusal
+from replidict.transport.tcp_transport import MemberInterface, is_another, refusal
 from replidict.transport.timeouts import Timeouts
 from replidict.version import Release
 
@@ -43,7 +43,7 @@ from replidict.version import Release
 # 7. A direction with limited bandwidth carries one message at a time. The receiver sees the bytes of a large message
 #    arrive bit by bit.
 # 8. A machine's name on the network, its *endpoint*, is normally its address. A clone has an endpoint of its own. It
-#    can call others, but calls to its address reach the original.
+#    can call others, but calls to its address reach the original. A machine that moves keeps its endpoint.
 
 
 SILENCE_TIMEOUT, HANDSHAKE_TIMEOUT = Timeouts().silence, Timeouts().handshake
@@ -58,17 +58,14 @@ TRICKLE_INTERVAL = 0.03
 """How often a receiver gets some more bytes of a large message (rule 7), in seconds."""
 
 
-def address_of(endpoint: str) -> str:
-    """Return the address that a machine claims. A clone's endpoint is that address, a space and a name (rule 8)."""
-    return endpoint.partition(" ")[0]
-
-
 class SimulatedHello(NamedTuple):
     """What a node sends in the handshake to identify itself."""
 
     process: Process
     release: Release
     may_hold_lease: bool
+    address: str
+    last_index: int = 0
 
 
 class Channel:
@@ -85,9 +82,10 @@ class Channel:
 class SimulatedConnection:
     """A connection between two nodes. `ends` contains their addresses, the caller's first."""
 
-    def __init__(self, number: int, ends: tuple[str, str], called_by: SimulatedHello) -> None:
+    def __init__(self, number: int, ends: tuple[str, str], called_by: SimulatedHello, called: str) -> None:
         self.number = number
         self.ends = ends
+        self.peers = {ends[0]: called}  # the member that each end takes the other one for, once it knows
         self.hellos = {ends[0]: called_by}  # by address; the called node's is added when it answers
         self.opened = False  # whether the handshake has finished
         self.cut = False
@@ -121,7 +119,7 @@ class End(Protocol):
 
 Kind = Literal["call", "answer", "farewell", "duplicate", "open", "partial", "message", "closed", "lost", "refused"]
 Event = tuple[Kind, SimulatedConnection, bytes]
-"""A network event: (kind, connection, data). The data is either empty or an encoded message."""
+"""A network event: (kind, connection, data). The data is empty, an encoded message, or the reason for a refusal."""
 
 
 class Network:
@@ -132,6 +130,7 @@ class Network:
         self.trace = trace
         self.rng = rng
         self.ends: dict[str, End] = {}
+        self.listening: dict[str, str | None] = {}  # address -> endpoint, where that is not the address itself (rule 8)
         self.delay = (0.0002, 0.002)
         self.heavy_tail = 0.0  # the probability that a message takes ten times as long
         self.capacity = 1 << 30  # `send` returns False while more bytes than this are in flight in one direction
@@ -172,21 +171,27 @@ class Network:
         transport = self._transports.get(caller)
         if transport is None or called not in transport.wanted:
             return
-        pair = frozenset((caller, called))
+        end = self.endpoint_at(transport.engine.address_of(called))
+        pair = frozenset((caller, end))
         present = self._connections.get(pair)
         if present is not None and caller not in present.noticed:
-            if not present.opened:
-                self._call_again(caller, called)  # a connection is already being opened, but that may fail
+            if not present.opened or present.peers.get(caller) != called:
+                self._call_again(caller, called)  # that connection may fail, or is to another member
             return
-        reachable = called in self.ends and self.ends[called].reachable and self.ends[caller].reachable
+        reachable = end in self.ends and end != caller and self.ends[end].reachable and self.ends[caller].reachable
         reachable = reachable and not self.refusing[pair]
-        if not reachable or self.blocked[caller, called] or self.blocked[called, caller]:
+        if not reachable or self.blocked[caller, end] or self.blocked[end, caller]:
             self._call_again(caller, called)
             return
         self._numbers += 1
-        connection = self._connections[pair] = SimulatedConnection(self._numbers, (caller, called), transport.hello)
-        self.post(connection, called, "call")
+        connection = SimulatedConnection(self._numbers, (caller, end), transport.hello, called)
+        self._connections[pair] = connection
+        self.post(connection, end, "call")
         self.loop.after(HANDSHAKE_TIMEOUT, partial(self._too_late, connection))
+
+    def endpoint_at(self, address: str) -> str:
+        """Return the endpoint that a call to this address reaches, or an empty str if its machine has moved away."""
+        return self.listening.get(address, address) or ""
 
     def _call_again(self, caller: str, called: str) -> None:
         delay = self.rng.uniform(0.2, 0.5)
@@ -223,7 +228,7 @@ class Network:
         self.refused += 1
         self.trace.note("network", "refused", f"{connection.number} {connection.ends}: {why}")
         if code == "duplicate" and not connection.opened:
-            self.post(connection, refused, "duplicate")  # the handshake then times out
+            self.post(connection, refused, "duplicate", why.encode())  # the handshake then times out
         else:
             self.cut(connection)
 
@@ -275,7 +280,7 @@ class Network:
             end.receive((how, connection, b""))
         rng = self.rng
         pause = rng.choice((0.0, 0.2, 0.5)) * rng.random() if connection.opened else rng.uniform(0.2, 0.5)
-        self.call(address, address_of(connection.other(address)), pause)
+        self.call(address, connection.peers.get(address) or connection.other(address), pause)
 
     def cut_some(self) -> bool:
         """Cut a random connection. Returns False if there is none."""
@@ -420,16 +425,21 @@ class SimulatedTransport(Transport):
     ) -> None:  # fmt: skip
         super().__init__(engine, self_node, other_nodes)
         self.address = address
-        self.hello = hello
+        self._hello = hello
         self.wanted: dict[str, Node] = {}
-        """The peers to connect to, by address."""
+        """The peers to connect to, by name."""
         self._network = network
-        self._engine: MemberInterface = engine
+        self.engine: MemberInterface = engine
         self._on_send, self._store = on_send, engine.store
         self._live: dict[str, SimulatedConnection] = {}
         self._closed: dict[str, SimulatedConnection] = {}  # the most recent connection that each peer has closed
         self._parting: set[SimulatedConnection] = set()  # connections from nodes that are not members
         self._destroyed = False
+
+    @property
+    def hello(self) -> SimulatedHello:
+        """What the node says about itself now."""
+        return self._hello._replace(last_index=self.engine.last_index())
 
     @override
     def addNode(self, node: Node) -> None:
@@ -474,7 +484,10 @@ class SimulatedTransport(Transport):
     def handle(self, event: Event) -> None:
         """Process a network event, and notify the engine."""
         kind, connection, data = event
-        address = address_of(connection.other(self.address))
+        if kind == "call":
+            hello = self._hello_of_peer(connection)
+            connection.peers[self.address] = self.engine.name_of(hello.process.node_id, hello.address) or ""
+        address = connection.peers.get(self.address, "")
         node, live = self.wanted.get(address), self._live.get(address)
         if kind == "call":
             self._called(connection, node)
@@ -484,31 +497,31 @@ class SimulatedTransport(Transport):
             self._network.cut(connection)
         elif kind == "message":
             if live is connection:
-                self._engine.on_message(address, decode(data))
+                self.engine.on_message(address, decode(data))
         elif kind == "partial":
             if live is connection:
-                self._engine.on_partial_message(address)
+                self.engine.on_partial_message(address)
         elif kind == "duplicate":
-            self._engine.on_duplicate(address)
+            self.engine.on_duplicate(address, data.decode())
         elif kind in ("lost", "closed"):
             if live is connection:
                 self._lose(connection, node, kind)
         elif kind == "refused":
             if live is None and self._closed.get(address) is connection:
-                self._engine.peer_refused(address)
+                self.engine.peer_refused(address)
         elif self._admits(connection):
             if kind == "answer":
                 self._network.post(connection, connection.other(self.address), "open")
             self._open(connection, node)
             if kind == "farewell":
-                self._engine.on_message(address, decode(data))
+                self.engine.on_message(address, decode(data))
 
     def _lose(self, connection: SimulatedConnection, node: Node, kind: Kind) -> None:
         del self._live[node.id]
         self._onNodeDisconnected(node)
         if kind == "closed":
             self._closed[node.id] = connection
-            self._engine.peer_closed(node.id, self._hello_of_peer(connection).may_hold_lease)
+            self.engine.peer_closed(node.id, self._hello_of_peer(connection).may_hold_lease)
 
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
@@ -517,7 +530,7 @@ class SimulatedTransport(Transport):
             self._network.refuse(connection, connection.other(self.address), "early", "it is not a member yet")
         elif node is None:
             self._parting.add(connection)
-            self._network.bid_farewell(connection, encode(self._engine.members_are()))
+            self._network.bid_farewell(connection, encode(self.engine.members_are()))
         elif self._admits(connection):
             self._network.post(connection, connection.other(self.address), "answer")
 
@@ -527,10 +540,14 @@ class SimulatedTransport(Transport):
     def _admits(self, connection: SimulatedConnection) -> bool:
         """Whether the engine accepts the other end of a connection. If not, that end is refused."""
         endpoint, hello = connection.other(self.address), self._hello_of_peer(connection)
-        refused = refusal(self._engine, address_of(endpoint), hello.process, hello.release)
+        name = connection.peers[self.address]
+        if is_another(self.engine, name, hello):
+            refused: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
+        else:
+            refused = refusal(self.engine, name, hello)
         if refused is not None:
             self._network.refuse(connection, endpoint, *refused)
-        elif (live := self._live.get(address_of(endpoint))) is not None and endpoint not in live.ends:
+        elif (live := self._live.get(name)) is not None and endpoint not in live.ends:
             raise Violation("one process", f"{self.address} accepts {endpoint} while it is connected to {live.ends}")
         return refused is None
 
@@ -540,7 +557,7 @@ class SimulatedTransport(Transport):
         self._parting.discard(connection)
         self._network.cut(connection)
         if kind == "message" and isinstance(message := decode(data), MembersAre):
-            self._engine.on_non_member(message)
+            self.engine.on_non_member(message)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True
@@ -548,5 +565,6 @@ class SimulatedTransport(Transport):
             self._network.cut(self._live[node.id])  # the peer must notice that the old connection is gone
             self._onNodeDisconnected(node)
         self._live[node.id] = connection
-        self._engine.identify(node.id, self._hello_of_peer(connection).process)
+        hello = self._hello_of_peer(connection)
+        self.engine.identify(node.id, hello.process, hello.address)
         self._onNodeConnected(node)

@@ -154,7 +154,11 @@ def replace_only_the_disconnected() -> Replacements:
 def call_the_newcomer_back() -> Replacements:
     """A node that only claims a member's address evicts that member."""
     original = autopilot.replace_disk
-    yield autopilot, "replace_disk", lambda members, address, node_id, _: original(members, address, node_id, node_id)
+    yield (
+        autopilot,
+        "replace_disk",
+        lambda members, address, node_id, _, may_move: original(members, address, node_id, node_id, may_move),
+    )
 
 
 @mutant("autopilot 6", scenario=scenarios.voter_count_binds_every_leader)

@@ -38,7 +38,7 @@ def only_an_answer_proves_a_duplicate() -> Replacements:
 @mutant("duplicates 3", scenario=scenarios.clones_are_refused_and_stop)
 def a_duplicate_stops() -> Replacements:
     """A clone keeps running, and gets in as soon as the original is restarted."""
-    yield Duplicates, "stop", lambda self, witness: None
+    yield Duplicates, "stop", lambda self, witness, why: None
 
 
 @mutant("duplicates 4", scenario=scenarios.a_clone_was_let_in_during_a_partition)

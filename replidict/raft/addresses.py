@@ -1,0 +1,106 @@
+"""Maps each member's name to the address at which it can be reached now, and each caller to a member.
+
+The rest of the engine knows a member by its name (see `protocol.member_names`), which a configuration ties to one node
+id. With `discover`, a directory may be opened at another address. That changes no name and no configuration.
+
+Rules:
+
+1. A connection belongs to the member whose node id the other side has, whatever its address. So every vote and every
+   acknowledgement counts for the directory that has stored it.
+2. An address only says where to call. A wrong one costs a call, so it needs no commit. A node takes it from the
+   member's own connection and, while there is none, from `discover` and from its peers' reports.
+3. When a connection ends, a node records the last committed entry that it knows to be on that member's disk, and tells
+   its peers. Committed entries are never truncated. So a directory that lacks this entry is an older copy, and at
+   another address it is refused for good. At the same address it may just have lost power, and gets the entries again.
+"""
+
+from __future__ import annotations
+
+from replidict.protocol.peer_messages import Acknowledged, LinksAre
+from replidict.raft.outbox import TransportInterface
+from replidict.raft.state import Peer, RaftState
+from replidict.runtime.logging_thread import Logger
+
+logger = Logger(__name__)
+
+
+class Addresses:
+    """Learns where the members are. `RaftState.address_of` and `RaftState.shown` give the result."""
+
+    def __init__(self, state: RaftState, network: TransportInterface) -> None:
+        self._state, self._network = state, network
+
+    def name_of(self, node_id: str, address: str) -> str | None:
+        """Return the name of the node with this id at this address, or None if it can't be a member (rule 1). If the id
+        is unknown, the address is taken for the name, and the caller must check who was there before."""
+        configurations = self._state.configurations
+        if (name := configurations.name_of(node_id)) is not None:
+            return name
+        members = configurations.current
+        if members.autopilot is not None and (configurations.identity(address) or members.has_forgotten(node_id)):
+            return None
+        return address
+
+    # -- addresses (rule 2) -------------------------------------------------------------------------------------------
+
+    def on_connecting(self, peer: Peer, address: str) -> None:
+        """Record the address of a peer whose connection is about to be reported."""
+        self._record(peer, peer.process.node_id, address)
+
+    def found(self, node_id: str, address: str) -> None:
+        """Call the member with this id at this address from now on, unless it is connected."""
+        state = self._state
+        peer = state.peers.get(state.configurations.name_of(node_id) or "")
+        if peer is not None and not peer.connected and self._record(peer, node_id, address):
+            self._network.dropNode(peer.node)
+            self._network.addNode(peer.node)
+
+    def _record(self, peer: Peer, node_id: str, address: str) -> bool:
+        """Returns whether the address has changed."""
+        state, before = self._state, self._state.address_of(peer.address)
+        if state.shown().get(peer.address) != address:
+            state.store.set_address(node_id, address)
+        if before != address:
+            logger.info("%s: the member that was at %s is at %s now", state.own_address, before, address)
+        return before != address
+
+    def on_report(self, report: LinksAre) -> None:
+        """Learn from a peer where the other members are, and what they have acknowledged."""
+        state = self._state
+        for node_id, acknowledged in report.acknowledged.items():
+            known = state.store.pins.acknowledged.get(node_id)
+            if state.configurations.name_of(node_id) and (known is None or known.index < acknowledged.index):
+                state.store.set_acknowledged(node_id, acknowledged)
+                if node_id not in state.store.pins.addresses:
+                    self.found(node_id, acknowledged.address)
+        for link in report.links.values():
+            if link.address:
+                self.found(link.process.node_id, link.address)
+
+    # -- older copies (rule 3) ----------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Note which committed entries the peers have on disk. A leader forgets that when it steps down."""
+        state = self._state
+        if state.is_leader:
+            for peer in state.peers.values():
+                peer.stored = max(peer.stored, min(peer.match_index, state.commit_index))
+        elif (leader := state.leading_peer) is not None:
+            leader.stored = state.commit_index  # a leader has synced an entry before any answer to it arrives
+
+    def on_disconnected(self, peer: Peer) -> None:
+        """Record what a peer is known to have on disk."""
+        state, node_id = self._state, peer.process.node_id
+        if state.members.autopilot is None or not peer.connected:
+            return
+        self.tick()
+        known = state.store.pins.acknowledged.get(node_id)
+        if peer.stored and (known is None or known.index <= peer.stored):
+            state.store.set_acknowledged(node_id, Acknowledged(peer.stored, state.address_of(peer.address)))
+
+    def refusal(self, node_id: str, address: str, last_index: int) -> str | None:
+        """Return why the node with this id, whose log ends at `last_index`, is refused at this address, or None."""
+        known = self._state.store.pins.acknowledged.get(node_id)
+        if known is None or known.address == address or known.index <= last_index:
+            return None
+        return f"at {known.address} it had stored the log up to entry {known.index}, and now that ends at {last_index}"
