@@ -209,12 +209,12 @@ class DigestComparison:
     # -- stopping -----------------------------------------------------------------------------------------------------
 
     def _stop(self, index: int, mine: bytes, right: bytes) -> None:
-        state = self._state
+        state, address = self._state, self._state.own_address
         since = f"It was the same at entry {self._same_at} still. " if self._same_at else ""
         text = (
-            f"{state.own_address} has diverged: its state at entry {index} of the log is not that of the majority (digest "
+            f"{address} has diverged: its state at entry {index} of the log is not that of the majority (digest "
             f"{mine.hex()} instead of {right.hex()}). {since}It has stopped and serves nothing, and its file stays as "
-            f"it is, as evidence. To bring this node back, remove {state.own_address} from the cluster, then start it with "
+            f"it is, as evidence. To bring this node back, remove {address} from the cluster, then start it with "
             "an empty directory and join="
         )
         raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")

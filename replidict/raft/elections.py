@@ -369,8 +369,8 @@ class Superseded:
         if led_at is not None and now - led_at < timeout:
             text = (
                 f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
-                f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There are "
-                f"two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
+                f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There "
+                f"are two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
                 f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
                 "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
                 "nodes of the old one"

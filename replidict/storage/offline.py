@@ -119,7 +119,7 @@ class Inspected:
         return self.settled.excludes(self.identity)
 
     def addresses_of(self, names: Iterable[str], members: schema.Members | None = None) -> list[str]:
-        """Return the last known addresses of the members with these names in `members`, or in the last configuration."""
+        """Return the last known addresses of the members with these names in `members`, by default the last ones."""
         node_ids = (members or self.members).node_ids
         return [self.addresses.get(node_ids.get(name, "")) or without_id(name) for name in names]
 

@@ -186,9 +186,10 @@ class Store:
         self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
 
     def note_peer(self, level: int) -> None:
-        """Record that the release of a peer supports this feature level, for `may_move`."""
-        if level < MOVING_LEVEL and not self.pins.met_older and self.members.autopilot is not None:
-            self._set_pins(met_older=True)
+        """Record that the release of a peer supports this feature level, for `may_move`. It is written with the
+        next term or configuration."""
+        if level < MOVING_LEVEL:
+            self.pins = replace(self.pins, met_older=True)
 
     def _set_pins(self, **changes: object) -> None:
         self.pins = replace(self.pins, **changes)

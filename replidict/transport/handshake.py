@@ -269,8 +269,9 @@ class WireSession:
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
-        how = me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index
-        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, *how)
+        hello = Hello(
+            MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index
+        )
         self._hello: bytes = encode(hello)
         self._proofs = [b"", b""]  # this side's, and the one expected from the peer
         self._refusal_macs = [b"", b""]  # likewise

@@ -136,7 +136,7 @@ def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines, caplo
     shutil.rmtree(machines.path(address))
     assert machines.open(address).get("k", linearizable=True) == 1
     wait_for_actions(machines.nodes[address], address, "replaced", "promoted")
-    removal = f"{address} was removed, because a node with an empty directory has taken over its address"
+    removal = f"{address} was forgotten, because a node with an empty directory has taken over its address"
     wait_until(lambda: f"{address}: {address} became a voter" in caplog.text, "the new node logs what happens now")
     assert f"{d.status().address}: {removal}" in caplog.text and f"{address}: {removal}" not in caplog.text
 

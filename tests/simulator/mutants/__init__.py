@@ -27,6 +27,7 @@ E16  A write takes 100 ms: no write waits for a timer.
 from __future__ import annotations
 
 from tests.simulator.mutants import (
+    addresses,
     autopilot,
     connected,
     connections,
@@ -47,6 +48,7 @@ __all__ = [
     "MUTANTS",
     "STORY_OPTIONS",
     "Mutant",
+    "addresses",
     "autopilot",
     "connected",
     "connections",
