@@ -22,6 +22,23 @@ def start(cluster: Cluster, standbys: int) -> None:
     )
 
 
+def a_standby_has_a_voters_address(cluster: Cluster) -> None:
+    """A leader that is cut off together with that standby has no majority, and stops answering reads."""
+    start(cluster, standbys=1)
+    first, standby = leader(cluster), cluster.machines["s0:7000"]
+    moved, other = (each for each in cluster.machines.values() if each not in (first, standby))
+    for machine, address in ((moved, standby.address), (standby, moved.address)):
+        machine.crash()
+        machine.move(address)
+    for machine in (moved, standby):
+        machine.start()
+        autopilot.write(cluster, machine)
+    cluster.network.block(autopilot.links(cluster, first, standby))
+    autopilot.write(cluster, other)
+    autopilot.wait(cluster, 1)
+    autopilot.expect(cluster, not first.node.engine.state.is_leader, "the old leader has stepped down")
+
+
 def an_older_copy_is_refused(cluster: Cluster) -> None:
     """A leader's and a follower's disk are each copied before a write, and the copy appears at a new address when the
     original is gone. It is stopped, even by members that have been restarted since. The original may still move."""

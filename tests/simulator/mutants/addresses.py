@@ -64,12 +64,15 @@ def acknowledgements_by_address() -> Replacements:
     yield Replication, "advance_commit_index", advance_commit_index
 
 
-def confirmations_by_address() -> Replacements:
+@mutant("addresses 1", scenario=scenarios.a_standby_has_a_voters_address)
+def confirmations_by_node_id() -> Replacements:
     """Whoever is at a voter's address confirms the leader for that voter, so a deposed leader answers reads."""
 
     def answer(self, peer, number):
         original(self, peer, number)
-        original(self, self._state.peers.get(_counted_as(self._state, peer.address), peer), number)
+        counted = self._state.peers.get(_counted_as(self._state, peer.address), peer)
+        counted.heard_at = peer.heard_at
+        original(self, counted, number)
 
     original = QuorumRounds.answer
     yield QuorumRounds, "answer", answer
@@ -81,10 +84,12 @@ def connections_by_address() -> Replacements:
     def name_of(self, node_id, address):
         return address if address in self._state.peers else original(self, node_id, address)
 
-    original = Addresses.name_of
+    def identity_refusal(self, address, node_id):
+        refuse(self, address, node_id)
+
+    original, refuse = Addresses.name_of, Engine.identity_refusal
     yield Addresses, "name_of", name_of
-    yield Engine, "identity_refusal", lambda self, address, node_id: None
-    yield Configurations, "name_of", lambda self, node_id: None
+    yield Engine, "identity_refusal", identity_refusal
 
 
 def a_name_is_kept() -> Replacements:
@@ -98,7 +103,6 @@ BY_SEEDS = {
     for each in (
         votes_by_address,
         acknowledgements_by_address,
-        confirmations_by_address,
         connections_by_address,
         a_name_is_kept,
     )

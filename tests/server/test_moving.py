@@ -1,0 +1,85 @@
+"""With `discover=`, real nodes come back with their directories at other addresses."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict.storage import offline
+from tests.support.clusters import credentials, free_addresses, standing_still, wait_until
+
+
+class Machines:
+    """Directories with numbers, and the addresses that `discover=` lists."""
+
+    def __init__(self, root, opened):
+        self.root, self._opened, self.nodes, self.listed = root, opened, {}, []
+
+    def open(self, number, address):
+        how = {"address": address, "discover": lambda: self.listed, "timeout": 60, **credentials()}
+        d = self.nodes[number] = self._opened.enter_context(ReplicatedDict(self.root / str(number), **how))
+        return d
+
+    def start_at(self, addresses):
+        """Close all nodes, and open the directories at these addresses, in order."""
+        for d in self.nodes.values():
+            d.close()
+        self.listed = addresses
+        for number, address in enumerate(addresses):
+            self.open(number, address)
+        for d in self.nodes.values():
+            others = tuple(sorted(set(addresses) - {d.status().address}))
+            wait_until(lambda d=d, others=others: d.status().connected == others, "all are connected")
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with ExitStack() as opened:
+        yield Machines(tmp_path, opened)
+
+
+def test_all_nodes_come_back_at_other_addresses(machines):
+    """One gets a new address, and two get those of others. Everything that people see or give is a present address."""
+    a, b, c, new = free_addresses(4)
+    machines.start_at([a, b, c])
+    machines.nodes[0]["key"] = "value"
+    machines.start_at([b, c, new])
+    first, second, third = machines.nodes.values()
+    assert [d.get("key", linearizable=True) for d in (first, second, third)] == ["value"] * 3
+
+    third.transfer_leadership(b)
+    assert first.status().is_leader and third.status().leader == b
+    with ReplicatedDict.connect(new, **credentials()) as connected:
+        assert {each.address: each.is_leader for each in connected.members()} == {b: True, c: False, new: False}
+    with pytest.raises(ReplidictError, match=f"{a} is not a member: the member that was there has moved to {b}"):
+        third.remove_peer(a)
+    third.remove_peer(c)
+    wait_until(lambda: second.status().role == "removed", "the node that is at that address now stops")
+    with pytest.raises(RemovedError, match=c):
+        second["key"] = 1
+
+    for d in (third, first):
+        d.close()
+    found = offline.inspect(machines.root / "2")
+    assert sorted(found.addresses_of(found.members.voters)) == sorted([b, new])
+
+
+def test_a_copy_is_refused_and_is_not_called_damaged(machines):
+    """Its old address still answers. It stays out when the original has gone, since it may lack writes by then."""
+    old, new = free_addresses(2)
+    how = {"voter_count": 1, "discover": [old], **credentials()}
+    with ReplicatedDict(machines.root / "original", address=old, **how) as original:
+        original["key"] = "value"
+        with standing_still(original):
+            shutil.copytree(machines.root / "original", machines.root / "copy")
+        with pytest.raises(StorageError, match=f"another process is already running as {old}"):
+            ReplicatedDict(machines.root / "copy", address=new, **how)
+    with pytest.raises(StorageError, match="must not be opened again"):
+        ReplicatedDict(machines.root / "copy", address=new, **how)
+    found = offline.inspect(machines.root / "copy")
+    assert found.damage is None and old in found.refused_copy
+    with ReplicatedDict(machines.root / "original", address=new, **how) as original:
+        assert original.get("key", linearizable=True) == "value"
