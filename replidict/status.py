@@ -232,7 +232,8 @@ class Member:
     """
 
     address: str
-    """The member's address as "host:port". For a single node without a network, it is `"local"`."""
+    """The member's address as "host:port". For a single node without a network, it is `"local"`. If another member
+    has taken over the address, and this one has not been seen since, the host is `unknown-ID.invalid`."""
 
     voter: bool
     """Whether the member has a vote. Otherwise it is a learner."""

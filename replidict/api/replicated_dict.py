@@ -105,6 +105,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         path: The node's own directory, which is created if it does not exist. The list of members is stored there, too,
             so `peers`, `join` and `voter` are used only when the node is opened for the first time.
         address: "host:port" at which the peers reach this node, or None for a single node without a network.
+            With `discover`, it may differ from the last time that the directory was opened.
         listen: "host:port" at which this node listens, if it differs from `address`. Use "0.0.0.0:7001", for example,
             in a container that can't bind the address that its peers use.
         peers: The addresses of the founding members. This node's own address may be included.

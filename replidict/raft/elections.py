@@ -375,7 +375,7 @@ class Superseded:
                 "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
                 "nodes of the old one"
             )
-            state.warn("recoveries", text, logging.ERROR)
+            state.log_throttle.log("recoveries", now, text, logging.ERROR)
             raise ReplidictError(text)
         if now - self._since >= LEADERLESS_TIMEOUTS * timeout:
             note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)

@@ -368,7 +368,8 @@ class RaftState:
         """How many more voters can be lost, as the leader has counted. Written by `FailureTolerance` and `Follower`."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
-        """Log a message, at most once per minute for each subject."""
+        """Log a message, at most once per minute for each subject. It calls members by their names, which are replaced
+        by their addresses."""
         self.log_throttle.log(about, self.clock(), self.with_addresses(text), level)
 
     def address_of(self, name: str) -> str:

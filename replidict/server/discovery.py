@@ -222,6 +222,6 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
     me = node.store.identity
     if _is_other(request.cluster_id, node):
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
-        node.engine.state.warn("clusters", two_clusters(clusters), logging.ERROR)
+        node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
         _note_other_cluster(node, [printable(request.address)])
     return DiscoverAnswer(request.id, NodeReport(me.node_id, me.address, me.cluster_id), node.engine.members_are())

@@ -268,7 +268,7 @@ class NodeRunner(ThreadRunner):
         members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
         own = store.identity.address
         has_moved = named_among([own], address) != own
-        if has_moved and (settings.discover is None or own == NO_NETWORK):
+        if has_moved and (settings.discover is None or NO_NETWORK in (own, address)):
             raise another_address(directory.path, own, address, members == {own})
         if store.promises is not None and settings.discover is None:
             raise ValueError(
@@ -432,6 +432,8 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
     )
     if address != NO_NETWORK and alone:
         text += f", or move it to the new one: replidict recover {path} --address {address}"
+    elif NO_NETWORK not in (owner, address):
+        text += ". Only a node with discover= can take its directory to a new address"
     return ValueError(text)
 
 

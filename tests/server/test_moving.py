@@ -67,6 +67,15 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     assert sorted(found.addresses_of(found.members.voters)) == sorted([b, new])
 
 
+def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_path):
+    """The members of a cluster with `peers=` go by addresses. The error advises no emptying, and changes nothing."""
+    old, other, new = free_addresses(3)
+    ReplicatedDict(tmp_path, address=old, peers=[other], **credentials()).close()
+    with pytest.raises(ValueError, match=f"can't move to {new} yet.*Keep this directory"):
+        ReplicatedDict(tmp_path, address=new, discover=[other], **credentials())
+    assert offline.inspect(tmp_path).identity.address == old
+
+
 def test_a_copy_is_refused_and_is_not_called_damaged(machines):
     """Its old address still answers. It stays out when the original has gone, since it may lack writes by then."""
     old, new = free_addresses(2)
