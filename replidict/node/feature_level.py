@@ -19,6 +19,8 @@ Rules:
 6. Such a program may be between two nodes. So a member also holds the level for `PROGRAMS_WAIT` seconds after it last
    served one, was connected to a member that might, or was started. A node that starts with an empty log has no
    programs to wait for, and neither has one that serves none.
+7. A node without an address also counts the time in which it was not running, because any program that needed it would
+   have started it. So the level rises even if only short scripts share the directory.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from replidict.options import NO_NETWORK
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
 from replidict.runtime.logging_thread import Logger
+from replidict.storage.last_run import LastRun
 from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import OLDEST, THIS, Release, level_too_low
 
@@ -50,7 +53,7 @@ NAMED_MAX = 3
 class FeatureLevel:
     """The feature level, as seen by one node. `meet`, `serve` and `step` are for the node's thread."""
 
-    def __init__(self, engine: Engine, serves_programs: bool) -> None:
+    def __init__(self, engine: Engine, last_run: LastRun, serves_programs: bool) -> None:
         """`serves_programs` says whether programs can attach or connect to this node."""
         self.release = THIS
         self._engine = engine
@@ -62,7 +65,11 @@ class FeatureLevel:
         self._last_change_at = engine.clock()  # when a member connected, a new term began, or a hold ended
         self._serves_programs = serves_programs
         self._old_programs: dict[str, list[str]] = {}
-        self._held_until = engine.clock() + PROGRAMS_WAIT if serves_programs and engine.log.last_index else -inf
+        self._last_run = last_run
+        self._held_until = -inf
+        if serves_programs and engine.log.last_index and engine.store.format.level < self.release.level:
+            began = last_run.wait_began(self.release.level)
+            self._begin_wait(engine.clock() if began is None else began)
         self._logged = ""
         engine.links.hold_level(self._own_hold())
 
@@ -80,8 +87,14 @@ class FeatureLevel:
         """Record the names of all programs of one kind that use this node and run the previous release (rule 5)."""
         if old_programs != self._old_programs.get(kind, []):
             self._old_programs[kind] = old_programs
-            self._held_until = self._engine.clock() + PROGRAMS_WAIT
+            self._begin_wait(self._engine.clock())
             self._engine.needs_full_step = True
+
+    def _begin_wait(self, at: float) -> None:
+        """Hold the level for `PROGRAMS_WAIT` seconds from this time on (rules 6 and 7)."""
+        self._held_until = at + PROGRAMS_WAIT
+        if self._engine.address == NO_NETWORK:
+            self._last_run.note_wait(self.release.level, None if self._programs() else at)
 
     def next_deadline(self) -> float:
         """Return when this node's hold may end."""
@@ -118,7 +131,7 @@ class FeatureLevel:
             engine.links.hold_level("")
             return
         if self._serves_programs and any(peer.connected for peer in self._older_than(self.release.level)):
-            self._held_until = engine.clock() + PROGRAMS_WAIT
+            self._begin_wait(engine.clock())
         engine.links.hold_level(self._own_hold())
         self._log_blocker()
         if engine.state.is_leader:

@@ -87,9 +87,9 @@ class RaftNode(DictCopy, EngineListener):
         store.load_into(machine)
         store.finish_edits()
         self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
-        self.feature_level = FeatureLevel(self.engine, serves_programs)
-        super().__init__(machine, self.engine, self.feature_level, options, wake)
         self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
+        self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)
+        super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)

@@ -48,6 +48,8 @@ class _RunRecord(msgspec.Struct):
     """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
     leases: list[tuple[int, int]] = []
     """The start and the end of each range from which a process has taken its lease ids."""
+    wait: tuple[int, float] | None = None
+    """The feature level that the node holds back, and when its wait for old programs began on the boot clock."""
 
 
 class LastRun:
@@ -65,7 +67,7 @@ class LastRun:
             if self._covers(last, store):
                 run.term, run.offset = last.term, last.offset
             if last.directory == run.directory:
-                run.leases = last.leases
+                run.leases, run.wait = last.leases, last.wait
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
@@ -98,6 +100,16 @@ class LastRun:
     def note_leases(self, ids: range) -> None:
         """Record the range from which this process takes its lease ids."""
         self._run.leases = [*self._run.leases, (ids.start, ids.stop)][-RUNS:]
+        self._write()
+
+    def wait_began(self, level: int) -> float | None:
+        """Return when the wait for programs that don't support this level began, or None if that is unknown."""
+        wait = self._run.wait
+        return wait[1] if wait is not None and wait[0] == level else None
+
+    def note_wait(self, level: int, began: float | None) -> None:
+        """Record when the wait for programs that don't support this level began, or None while the node serves one."""
+        self._run.wait = None if began is None else (level, began)
         self._write()
 
     def _read(self) -> _RunRecord | None:

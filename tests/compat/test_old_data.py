@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import queue
 import sqlite3
+import sys
 import tarfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +16,15 @@ import pytest
 
 from replidict import DecodingError, ReplicatedDict
 from replidict.node import feature_level
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import clock
+from replidict.server import node_runner
 from replidict.storage import database, directory, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
-from replidict.version import EARLIER_LEVELS, LEVEL
+from replidict.transport import unix
+from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
 from tests.compat.data import make
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
@@ -83,6 +89,26 @@ def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
         assert schema.has_system_rows(schema.format_of(db)), "tokens of locks go on above all that were granted"
     assert held_by_a_node(tmp_path / "restored") == expected(release, name)
+
+
+@pytest.mark.skipif(boot_id() is None or sys.platform == "win32", reason="needs a boot id, and share=True")
+@pytest.mark.parametrize("old_program", [False, True])
+def test_a_directory_that_only_short_scripts_share(tmp_path, monkeypatch, old_program):
+    """Without an address, the time between two runs counts towards the wait for old programs, unless the first run
+    ended while it served one."""
+    monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    path = unpacked(OLDEST.version, "closed", tmp_path)
+    with ExitStack() as program:
+        with monkeypatch.context() as two_hours_ago:
+            two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
+            with ReplicatedDict(path, share=True, timeout=60):
+                if old_program:
+                    old = program.enter_context(unix.call(path))
+                    unix.ask(old, msg.encode(msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
+        assert inspect(path).feature_level == OLDEST.level
+    ReplicatedDict(path, share=True, timeout=60).close()
+    assert inspect(path).feature_level == (OLDEST.level if old_program else LEVEL)
 
 
 def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
