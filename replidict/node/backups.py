@@ -26,8 +26,8 @@ from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import HelperThread, clock
 from replidict.storage import schema, snapshot
-from replidict.storage.backup import Backup, not_made
-from replidict.storage.directory import FAILURES, is_damage, new_file, remove, sync, sync_name, used_bytes
+from replidict.storage.backup import Backup, make_backup, not_made
+from replidict.storage.directory import FAILURES, is_damage, remove, sync, sync_name, used_bytes
 from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import LookUp, Snapshot
 
@@ -80,14 +80,7 @@ class Backups:
         Raises `FileExistsError` if the file exists, `ReplidictError` if the backup can't be written, or the error that
         stopped the node.
         """
-        try:
-            with new_file(path) as (temporary, target):
-                made = self.write(temporary, target)
-        except FileExistsError:
-            raise
-        except OSError as error:
-            raise not_made(Path(path), error) from error
-        return Backup(target, made.revision, made.index, made.keys, made.size)
+        return make_backup(path, self.write)
 
     def write(self, temporary: Path, target: Path, wanted: LookUp = snapshot.nothing) -> Snapshot:
         """Write a backup to the file `temporary`, sync it and check it.

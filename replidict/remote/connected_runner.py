@@ -24,8 +24,7 @@ from replidict.remote.remote_runner import RemoteRunner
 from replidict.runtime.fork_hooks import workers_will_be_forked
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.security import Security, is_same
-from replidict.storage.backup import Backup, not_made
-from replidict.storage.directory import new_file
+from replidict.storage.backup import Backup, make_backup
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport.process_connections import TcpDialer
 
@@ -60,14 +59,7 @@ class ConnectedAdmin(RemoteAdmin):
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no backup was made")
         self.copy.await_copy()
-        try:
-            with new_file(path) as (temporary, target):
-                made = self._download(temporary, target)
-        except FileExistsError:
-            raise
-        except OSError as error:
-            raise not_made(Path(path), error) from error
-        return Backup(target, made.revision, made.index, made.keys, made.size)
+        return make_backup(path, self._download)
 
     def _download(self, temporary: Path, target: Path) -> Snapshot:
         """Download a backup. Try again if the node fails, or if it is behind this process's copy."""

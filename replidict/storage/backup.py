@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from replidict.errors import ReplidictError
+from replidict.storage.directory import new_file
+from replidict.storage.snapshot import Snapshot
 
 
 @dataclass(frozen=True)
@@ -26,6 +30,21 @@ class Backup:
 
     size: int
     """The size of the file, in bytes."""
+
+
+def make_backup(path: str | os.PathLike[str], write: Callable[[Path, Path], Snapshot]) -> Backup:
+    """Create the file of a backup. `write` gets a temporary path to write to, and the final path for its errors.
+
+    Raises `FileExistsError` if the file exists, or `ReplidictError` if it can't be written.
+    """
+    try:
+        with new_file(path) as (temporary, target):
+            made = write(temporary, target)
+    except FileExistsError:
+        raise
+    except OSError as error:
+        raise not_made(Path(path), error) from error
+    return Backup(target, made.revision, made.index, made.keys, made.size)
 
 
 def not_made(target: Path, error: BaseException | str) -> ReplidictError:
