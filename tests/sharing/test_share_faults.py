@@ -119,9 +119,9 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
 
 @pytest.fixture
 def crowd(nearly_full: Dict) -> Iterator[list[Dict]]:
-    """Ten dicts that are attached to that node."""
+    """Ten dicts that are attached to that node. Their copies share one GIL, so large values take long to reach them."""
     with ExitStack() as stack:
-        yield [stack.enter_context(opened(runner_of(nearly_full).path)) for _ in range(10)]
+        yield [stack.enter_context(opened(runner_of(nearly_full).path, timeout=120)) for _ in range(10)]
 
 
 def fill(d: Dict) -> None:
@@ -161,10 +161,11 @@ def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
     """A lock is released although a value in the same batch does not fit."""
     fill(crowd[0])
     with ExitStack() as stack, ThreadPoolExecutor(10) as threads, ExitStack() as held_up:
-        locks = [d.lock(f"lock {number}") for number, d in enumerate(crowd)]
+        locks = [d.lock(f"lock {number}", ttl=600) for number, d in enumerate(crowd)]
         for d, lock in zip(crowd, locks, strict=True):
             lock.acquire()
-            stack.enter_context(d.lock(f"held by {lock.name}"))  # keeps alive the lease with which `lock` would end
+            # This keeps alive the lease with which `lock` would end.
+            stack.enter_context(d.lock(f"held by {lock.name}", ttl=600))
             held_up.enter_context(standing_still(d))
         written = [d.submit(number, bytes(900_000)) for number, d in enumerate(crowd)]
         released = [threads.submit(lock.release) for lock in locks]
