@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import socket
 from collections.abc import Sequence
@@ -150,6 +151,11 @@ SILENT = {"set", "delete", "serve", "lock"}
 class _Commands(click.Group):
     """A command group that lists its commands in the order they were added. If an argument is mistaken for an option,
     the error explains how to pass it."""
+
+    @override
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        gc.freeze()  # otherwise, collecting the imported modules at exit takes a fifth of a short command's time
+        return super().__call__(*arguments, **named)
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
