@@ -179,8 +179,8 @@ def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
     """The lines of all programs in which `mypy --strict` finds errors."""
     folder = tmp_path_factory.mktemp("typing")
     for name, text in (PROGRAMS | {"views": TYPED_VIEWS}).items():
-        (folder / f"{name}.py").write_text(text)
-    options = ["--strict", "--no-warn-unused-ignores", "--no-error-summary", "--hide-error-context"]
+        (folder / f"{name}.py").write_text(f"{text}\n# mypy: no-warn-unused-ignores\n")
+    options = ["--strict", "--no-error-summary", "--hide-error-context"]  # these can use the cache of `make types`
     mypy = [sys.executable, "-m", "mypy", *options, *map(str, folder.iterdir())]
     done = subprocess.run(mypy, capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.stderr == ""

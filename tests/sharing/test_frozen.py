@@ -11,6 +11,9 @@ from tests.support.share import is_free, opened, running
 
 pytestmark = pytest.mark.slow
 
+UNUSED = ["attr", "attrs", "cryptography", "numpy", "pandas", "pydantic", "pydantic_core", "setuptools", "tkinter"]
+"""Optional packages that the program doesn't need. Bundling them, with all that they import, would take minutes."""
+
 PROGRAM = """
 import sys
 from replidict import Options, ReplicatedDict
@@ -25,9 +28,10 @@ def test_pyinstaller(tmp_path):
     """A one-file executable starts itself as the node process, without running the program's code there. That process
     outlives the program, and removes its unpacked files when it exits."""
     (tmp_path / "program.py").write_text(PROGRAM)
-    unused = [f"--exclude-module={name}" for name in ("numpy", "pandas", "setuptools", "tkinter")]  # to build faster
+    unused = [f"--exclude-module={name}" for name in UNUSED]
     build = [sys.executable, "-m", "PyInstaller", "--onefile", "--log-level=WARN", *unused, "program.py"]
-    subprocess.run(build, cwd=tmp_path, env=os.environ | {"PYINSTALLER_CONFIG_DIR": str(tmp_path)}, check=True)
+    settings = {"PYINSTALLER_CONFIG_DIR": str(tmp_path), "PYINSTALLER_ZLIB_COMPRESSION_LEVEL": "1"}
+    subprocess.run(build, cwd=tmp_path, env=os.environ | settings, check=True)
     path, unpacked = tmp_path / "d", tmp_path / "unpacked"
     unpacked.mkdir()
     command, environment = [tmp_path / "dist" / "program", path], os.environ | {"TMPDIR": str(unpacked)}

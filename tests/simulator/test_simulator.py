@@ -123,9 +123,9 @@ def test_another_seed_gives_another_run() -> None:
 
 def test_a_failing_seed_replays_exactly() -> None:
     """The same seed violates the same invariant at the same step, with the same trace."""
-    runs = (simulate(seed, without="one-vote-a-term") for seed in range(25))
+    runs = (simulate(seed, changing=False, without="vote-for-complete-logs-only") for seed in range(25))
     first = next(run for run in runs if run.violation is not None)
-    second = simulate(first.seed, without="one-vote-a-term")
+    second = simulate(first.seed, changing=False, without="vote-for-complete-logs-only")
     assert str(first.violation) == str(second.violation)
     assert (first.digest, first.trace) == (second.digest, second.trace)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from replidict.protocol.peer_messages import DigestAt
 from replidict.raft.digest_comparison import DigestComparison, _Comparison
 from replidict.raft.state import Peer
@@ -65,6 +67,7 @@ def scrub() -> Replacements:
         return None
 
     yield Scrubber, "step", step
+    yield Scrubber, "next_deadline", lambda self: inf  # or the node would never sleep
 
 
 @mutant("promise 5", scenario=stories.a_row_of_a_running_node_is_flipped)
