@@ -66,6 +66,11 @@ spec:
           whenUnsatisfiable: ScheduleAnyway # DoNotSchedule, if there are three machines
           labelSelector:
             matchLabels: {app: replidict}
+        - maxSkew: 1 # every pod votes, so this is what spreads the votes
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: replidict}
       containers:
         - name: node
           image: registry.example/replidict

@@ -13,6 +13,9 @@ MiB = 1024 * 1024
 VOTER_COUNT = 3
 """The default of `voter_count`."""
 
+HAND_OVER_WITHIN = 5.0
+"""How long a voter that is being closed waits for a standby to get its vote, in seconds."""
+
 NO_NETWORK = "local"
 """The address of a node without a network."""
 
@@ -118,8 +121,9 @@ class Options:
     off. The minimum is a microsecond."""
 
     replace_after: float = 60.0
-    """How long a voter may be silent before the leader gives its vote to a standby, in seconds. It applies only to
-    clusters that use `discover`."""
+    """How long a voter may be silent, behind or unstable before the leader gives its vote to a standby, in seconds.
+    Also how long a standby must be healthy before it gets a vote for its `zone` or `leader_priority`. It applies only
+    to clusters that use `discover`."""
 
     forget_after: float = 3600.0
     """How long a member without a vote may be silent before the leader removes it, in seconds. It applies only to

@@ -192,6 +192,13 @@ class Status:
     found. The two clusters share no data, and an operator has to stop one of them. A node that is not a member yet
     lists the addresses of both."""
 
+    zone: str | None = None
+    """The `zone` with which this node was opened."""
+
+    voter_zones: tuple[str, ...] = ()
+    """The zones of the voters, sorted, with a zone repeated for each voter in it. A voter is left out if its
+    `Member.zone` is None."""
+
 
 @dataclass(frozen=True)
 class LockInfo:
@@ -266,3 +273,7 @@ class Member:
 
     last_change: MemberChange | None = None
     """The last of `Status.member_changes` that concerns this member's address, or None."""
+
+    zone: str | None = None
+    """The `zone` that the member had when it last connected to this node. None if it has none, or if it has not
+    connected since this node was opened."""

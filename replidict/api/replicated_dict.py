@@ -56,6 +56,7 @@ from replidict.operations.arguments import (
     voter_count_of,
     warn_of_address,
     warn_of_options,
+    zone_of,
 )
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION, PLAIN
@@ -116,10 +117,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             founds one when every address has answered that it has none. The cluster replaces lost voters by itself.
         voter_count: With `discover`, how many members vote, and how many nodes it takes to found the cluster. The
             default is 3. The other members are standbys.
+        zone: The name of this node's failure domain, such as an availability zone or a rack. With `discover`, the votes
+            are spread over the zones.
         voter: Whether a node that joins becomes a voter once its log has caught up. If False, it remains a learner (a
             read replica).
         leader_priority: Among healthy voters, one with the highest priority leads. A node with priority 0 votes, but
-            leads only until it can hand over.
+            leads only until it can hand over. With `discover`, members with a higher priority are also preferred as
+            voters.
         timeout: The default timeout of all calls, in seconds. With `join`, it also limits how long the constructor
             waits.
         tls: Certificates that protect the connections.
@@ -162,6 +166,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         join: str | None = None,
         discover: str | Strings | Callable[[], Iterable[str]] | None = None,
         voter_count: int | None = None,
+        zone: str | None = None,
         voter: bool = True,
         leader_priority: int = 1,
         timeout: Seconds = 10.0,
@@ -196,6 +201,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ),
             discover=listed,
             voter_count=voter_count_of(voter_count, listed is not None),
+            zone=zone_of(zone),
         )
         open_here = opener(settings, codec, source)
         runner = (
@@ -2072,7 +2078,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Thread-safe, idempotent, and allowed in signal handlers. Writes in progress in other threads raise
         `OutcomeUnknown` or `ClosedError`. `close` first waits until all writes made with `submit` have completed or
-        timed out. Then it waits up to ten seconds for the callbacks of their futures to finish.
+        timed out. Then it waits up to ten seconds for the callbacks of their futures to finish. With `discover`, a
+        voter hands its vote to a standby, if there is one, and waits up to five seconds for that.
 
         `close` does not wait if it is called from one of those callbacks, from a signal handler that has interrupted a
         backup, or from the node's thread. In these cases, the node may keep running for a moment

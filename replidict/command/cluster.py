@@ -74,6 +74,8 @@ def status(client: Client, as_json: bool) -> None:
         *([("tolerates", _failures(found.failure_tolerance))] if client.level >= TOLERANCE_LEVEL else []),
         *([("voter count", found.voter_count)] if found.voter_count else []),
         *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
+        *([("zone", printable(found.zone))] if found.zone else []),
+        *([("voter zones", printable(", ".join(found.voter_zones)))] if found.voter_zones else []),
         ("features", f"level {found.feature_level}"),
         *([("", f"not higher yet, because {found.level_waits_for}")] if found.level_waits_for else []),
         ("digest", f"{found.digest} at log entry {found.digest_index}" if found.digest else None),
@@ -126,6 +128,7 @@ def members(client: Client, as_json: bool) -> None:
             **({"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}),
         })  # fmt: skip
         return
+    has_zones = any(member.zone for member in found)
     rows = [
         (
             member.address,
@@ -134,10 +137,11 @@ def members(client: Client, as_json: bool) -> None:
             member.match_index,
             None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
             member.release,
+            *([member.zone and printable(member.zone)] if has_zones else []),
         )
         for member in found
     ]
-    print_table(["member", "vote", "leads", "on disk up to", "last heard", "release"], rows)
+    print_table(["member", "vote", "leads", "on disk up to", "last heard", "release", *["zone"] * has_zones], rows)
     if knows_tolerance:
         click.echo(f"failure tolerance: {node.failure_tolerance}")
     for member in found:

@@ -59,6 +59,7 @@ logger = logging.getLogger(__name__)
     "--voter-count", type=click.IntRange(1), envvar="REPLIDICT_VOTER_COUNT", metavar="N",
     help=f"Voters with --discover. Default: {VOTER_COUNT}.",
 )  # fmt: skip
+@click.option("--zone", envvar="REPLIDICT_ZONE", metavar="NAME", help="Zone or rack; votes are spread over them.")
 @click.option("--no-vote", is_flag=True, help="With --join or --discover: never vote.")
 @click.option(
     "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
@@ -92,6 +93,7 @@ def serve(
     join: str | None,
     discover: tuple[str, ...],
     voter_count: int | None,
+    zone: str | None,
     no_vote: bool,
     leader_priority: int,
     heartbeat: float,
@@ -136,7 +138,7 @@ def serve(
         heartbeat=heartbeat, election_timeout=election_timeout, replace_after=replace_after, forget_after=forget_after
     )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
-    server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count})
+    server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count, "zone": zone})
 
 
 # -- main -------------------------------------------------------------------------------------------------------------

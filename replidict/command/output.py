@@ -125,7 +125,7 @@ def errors_as_messages() -> Iterator[None]:
 
 _FLAGS = {
     "address=": "--addr", "listen=": "--listen", "peers=": "--peer", "join=": "--join", "voter=False": "--no-vote",
-    "discover=": "--discover", "voter_count=": "--voter-count",
+    "discover=": "--discover", "voter_count=": "--voter-count", "zone=": "--zone",
     "heartbeat=": "--heartbeat", "election_timeout=": "--election-timeout", "secret=": "--secret-file",
     "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
 }  # fmt: skip

@@ -22,7 +22,7 @@ _ADDED_BY_PATRONI: Final = ("namespace", "name", "scope", "loop_wait", "patronic
 """Patroni copies these settings from the top level into the section of its store."""
 
 _MEMBER_ONLY: Final = (
-    "data_dir", "address", "listen", "peers", "join", "discover", "voter", "voter_count", "leader_priority",
+    "data_dir", "address", "listen", "peers", "join", "discover", "voter", "voter_count", "zone", "leader_priority",
 )  # fmt: skip
 
 
@@ -44,6 +44,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     discover: str | list[str] | None = None
     voter: bool | None = None
     voter_count: int | None = None
+    zone: str | None = None
     leader_priority: int | None = None
     connect: str | list[str] | None = None
     secret: str | None = None

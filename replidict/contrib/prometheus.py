@@ -6,6 +6,7 @@ contains a key of the dict, but the prefix of each queue is a label.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, get_args, get_type_hints
@@ -90,6 +91,11 @@ class Collector(registry.Collector):
         for each in ROLES:
             role.add_metric([each], each == status.role)
         yield role
+        if status.voter_zones:
+            voters = GaugeMetricFamily("replidict_zone_voters", "Voters in each zone", labels=["zone"])
+            for zone, count in Counter(status.voter_zones).items():
+                voters.add_metric([zone], count)
+            yield voters
         jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
         with suppress(ReplidictError):  # the copy can't be read, for instance because the node has stopped
             for prefix, counts in self._dict.queues(timeout=0).items():
@@ -101,5 +107,6 @@ class Collector(registry.Collector):
             "address": status.address or "",
             "node_id": status.node_id,
             "cluster_id": status.cluster_id,
+            **({"zone": status.zone} if status.zone else {}),
         }
         yield InfoMetricFamily("replidict_node", "Which node this is", value=about)

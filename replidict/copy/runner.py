@@ -184,6 +184,7 @@ class ThreadRunner:
         elif can_wait and farewell:
             self.futures.await_answers()
             self._revoke(REVOKE_TIMEOUT if self.copy.consensus.state.leader is not None else 0.0)
+            self._hand_over()
         if not can_wait:
             self._close_later()
         self._thread.stop()
@@ -205,6 +206,9 @@ class ThreadRunner:
         deadline = clock() + seconds
         self.copy.leases.end_all(seconds)
         self.copy.proposals.close_session(deadline - clock(), always=self.always_closes_session)
+
+    def _hand_over(self) -> None:
+        """Pass on this copy's duties in the cluster, just before it stops."""
 
     def _close_later(self) -> None:
         self.closes_later = True

@@ -193,6 +193,7 @@ class ClusterAdmin:
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.state.address] = self._node.feature_level.release
         shown, changes = {name: name for name in known.all} | engine.state.shown(), engine.state.changes()
+        zones = engine.autopilot.zones()
 
         def member(address: str) -> Member:
             match_index, last_contact = progress.get(address, (None, None))
@@ -210,6 +211,7 @@ class ClusterAdmin:
                 tuple(sorted(shown.get(name, name) for name in down)),
                 standby=address in known.standbys,
                 last_change=next((each for each in reversed(changes) if each.address == shown[address]), None),
+                zone=zones.get(address),
             )
 
         return tuple(member(address) for address in sorted(known.all, key=shown.__getitem__))

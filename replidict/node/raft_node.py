@@ -29,6 +29,7 @@ from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
+from replidict.raft.votes import Place
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Background
 from replidict.security import named_among
@@ -55,6 +56,7 @@ class EngineArguments(TypedDict):
     leader_priority: NotRequired[int]
     voter_count: NotRequired[int | None]
     voter: NotRequired[bool]
+    zone: NotRequired[str]
     node_id_at: NotRequired[NodeIdAt | None]
     wall_clock: NotRequired[Callable[[], float]]
 
@@ -120,6 +122,7 @@ class RaftNode(DictCopy, EngineListener):
                 save=store.save_promises,
                 enter=self._enter,
                 new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
+                place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
             )
 
     def _enter(self, beginning: InitialState) -> None:
@@ -441,6 +444,7 @@ class RaftNode(DictCopy, EngineListener):
 
         digest_index, digest = self.machine.digested
         scrubbed, now = self.scrubber.ended, engine.clock()
+        zones = engine.autopilot.zones()
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.identity.node_id,
@@ -481,6 +485,8 @@ class RaftNode(DictCopy, EngineListener):
             voter_count=None if members.autopilot is None else members.autopilot.voter_count,
             standbys=all_shown(members.standbys),
             member_changes=engine.state.changes(),
+            zone=engine.autopilot.zone or None,
+            voter_zones=tuple(sorted(zones[address] for address in zones.keys() & members.voters)),
             waiting_for=None if newcomer is None else newcomer.waiting_for,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
             other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),

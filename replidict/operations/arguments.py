@@ -38,6 +38,8 @@ from replidict.security import (
 
 TTL_MAX = 100 * 365 * 86_400.0
 """The maximum time to live, in seconds. Larger values are clamped to it."""
+ZONE_MAX = 100  # characters
+
 NAME_MAX = 1000
 """The maximum length of a lock's name, and of its `info`, in characters."""
 
@@ -182,6 +184,15 @@ def voter_count_of(voter_count: object, discovers: bool) -> int:
     if not discovers:
         raise ValueError("voter_count= has no effect without discover=: give that as well, or leave it out")
     return int(voter_count)
+
+
+def zone_of(zone: object) -> str | None:
+    """Check `zone`, and return it."""
+    if zone is None:
+        return None
+    if not isinstance(zone, str) or not 1 <= len(zone) <= ZONE_MAX or not zone.isprintable():
+        raise ValueError(f"zone={brief(zone)}: must be None, or a str of 1 to {ZONE_MAX} printable characters")
+    return str.__str__(zone)
 
 
 def member_to_join(

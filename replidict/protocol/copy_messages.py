@@ -72,6 +72,7 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     discover: list[str] | None = None
     """None without `discover=`. Empty if that is a function, which the node process must ask a program to call."""
     voter_count: int = VOTER_COUNT
+    zone: str | None = None
 
     @property
     def security(self) -> SecuritySettings:

@@ -255,6 +255,10 @@ class MembersAre(_Message, frozen=True, tag=15):
     """The value that the sender was started with, or 0 if it was started without `discover`."""
     voter: bool = True
     """False if the sender was started with `discover` and `voter=False`."""
+    zone: Name = ""
+    """The sender's `zone`, if it has one. Release 0.4.0 sends neither this field nor the next."""
+    closing: bool = False
+    """Whether the sender is closing. It sends this message again when it begins to."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""

@@ -7,10 +7,9 @@ Rules:
 
 1. A member is *silent* while it doesn't answer the leader. If it has no connection to the leader, it is silent only
    while no other member reports a connection to it either.
-2. Every node counts silence, so that a new leader need not start over. A node that was paused, or cut off from the
-   majority, knows nothing about that time, and does start over.
-3. If fewer than `voter_count` voters are left, not counting those that have been silent for `replace_after`, the leader
-   promotes an up-to-date standby. If there are more than `voter_count`, it demotes such silent voters, and no others.
+2. Every node counts silence and trouble, so that a new leader need not start over. A node that was paused, or cut off
+   from the majority, knows nothing about that time, and does start over.
+3. The leader promotes and demotes members as `raft.votes` decides. It hands over before it loses its own vote.
 4. A member without a vote that was started with `discover` is *forgotten* after `forget_after` of silence. The
    configuration keeps its node id, and the leader adds it again when it calls. An operator's removal leaves no such
    record.
@@ -19,32 +18,35 @@ Rules:
 6. `voter_count` is part of the configuration, so it binds every leader. A cluster adopts one when all its voters use
    `discover`, changes it when all members that use `discover` agree on another, and drops it when none uses `discover`.
    Members that have been silent for `replace_after` have no say in the first two.
+7. A node that is closing tells all members, so that every later leader knows that it is not coming back soon. It keeps
+   running while the cluster needs it to move leadership or a vote.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import inf
-from typing import NamedTuple
 
 import msgspec
 
-from replidict.autopilot_state import AUTOPILOT_LEVEL, Action, AutopilotState, Forgotten, MemberChange
+from replidict.autopilot_state import AUTOPILOT_LEVEL, AutopilotState, Forgotten, MemberChange
 from replidict.errors import ReplidictError
 from replidict.options import Options
 from replidict.protocol.member_names import MOVING_LEVEL
-from replidict.raft.reconfiguration import Reconfiguration
-from replidict.raft.state import MemberSet, Peer, RaftState
+from replidict.raft.handover import RETRY_AFTER
+from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
+from replidict.raft.state import Health, MemberSet, Peer, RaftState
+from replidict.raft.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call
 
 logger = Logger(__name__)
 
-RECONNECT = 3.0
-"""How long a healthy member may need to connect again, in seconds. A shorter silence never has consequences, whatever
-the options say."""
+CLOSING_LEVEL = 5
+"""The leader reacts to a node that is closing if the leader's release has this level, whatever that of the cluster."""
 
 FORGOTTEN_MAX = 256
 """How many forgotten members may come back. With more, the configuration might not fit into the message that a
@@ -60,37 +62,15 @@ one counts, in seconds."""
 # -- decisions --------------------------------------------------------------------------------------------------------
 
 
-class Observation(NamedTuple):
-    """What the leader knows about a member."""
-
-    silence: float = 0.0
-    """For how many seconds it has been silent."""
-    up_to_date: bool = False
-    """Whether it answers, keeps up with the log, and has the same state as the leader."""
-    voter_count: int | None = None
-    """The value that it was started with: 0 without `discover`, and None while it is not connected."""
-    voter: bool = True
-    """False if it was started with `discover` and `voter=False`."""
-    merit: tuple[bool, int] = (True, 1)
-    """Whether its disk has room, and its `leader_priority`. The standby with the highest merit is promoted first."""
+def is_gap(elapsed: float, options: Options) -> bool:
+    """Whether a node that last looked at its peers `elapsed` seconds ago was paused or cut off (rule 2). Otherwise, a
+    follower looks at least once in two election timeouts."""
+    return elapsed > 2 * options.election_timeout + 1.0
 
 
-Observations = Mapping[str, Observation]
-
-
-class Decision(NamedTuple):
-    """The next configuration. Without an `action`, it only records how a member was started."""
-
-    members: MemberSet
-    action: Action | None = None
-    address: str | None = None
-    reason: str = ""
-
-
-def next_silence(silence: float, is_alive: bool, elapsed: float, options: Options) -> float:
-    """Return for how long a member has been silent, `elapsed` seconds after this node last looked (rule 2). A follower
-    looks at least once in two election timeouts, so a much longer gap means that it was paused or cut off."""
-    return 0.0 if is_alive or elapsed > 2 * options.election_timeout + 1.0 else silence + elapsed
+def next_silence(silence: float, is_alive: bool, elapsed: float) -> float:
+    """Return for how long a member has been silent, `elapsed` seconds after this node last looked."""
+    return 0.0 if is_alive else silence + elapsed
 
 
 def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
@@ -98,16 +78,16 @@ def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
     return frozenset(address for address, each in seen.items() if each.silence >= max(seconds, RECONNECT))
 
 
-def decide(members: MemberSet, seen: Observations, options: Options) -> Decision | None:
-    """Return the change that the leader should make next, or None. `seen` has every member, including the leader."""
+def decide(members: MemberSet, seen: Observations, options: Options, leader: str, now: float) -> Decision | None:
+    """Return the change that the leader should make next, or None. `seen` has every member, including the leader.
+    `now` is the time on the leader's wall clock."""
     lost = silent_for(options.replace_after, seen)
     if (state := members.autopilot) is None:
         return adopt(members, seen, lost)
     return (
         record_arguments(members, state, seen)
         or change_voter_count(members, state, lost)
-        or demote(members, state, seen, lost)
-        or promote(members, state, seen, lost)
+        or Votes(members, state.voter_count, seen, leader, max(options.replace_after, RECONNECT), now).decide()
         or forget(members, state, seen, silent_for(options.forget_after, seen))
     )
 
@@ -141,31 +121,6 @@ def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozense
     wanted = replace(members, autopilot=msgspec.structs.replace(state, voter_count=count))
     reason = f"voter_count is {count} instead of {state.voter_count}, because all members were started with {count}"
     return Decision(wanted, "voter_count", None, reason)
-
-
-def demote(members: MemberSet, state: AutopilotState, seen: Observations, lost: frozenset[str]) -> Decision | None:
-    """If there are too many voters, take the vote from the one that has been silent longest (rule 3)."""
-    if len(members.voters) <= state.voter_count or not members.voters & lost:
-        return None
-    address = max(sorted(members.voters & lost), key=lambda address: seen[address].silence)
-    wanted = replace(members, voters=members.voters - {address}, learners=members.learners | {address})
-    reason = f"{address} lost its vote, because it had been silent for {seen[address].silence:.0f} s"
-    return Decision(wanted, "demoted", address, reason)
-
-
-def promote(members: MemberSet, state: AutopilotState, seen: Observations, lost: frozenset[str]) -> Decision | None:
-    """If too few voters are left, give a vote to the best standby that is up to date (rule 3)."""
-    ready = sorted(address for address in members.standbys if seen[address].up_to_date)
-    if len(members.voters - lost) >= state.voter_count or not ready:
-        return None
-    address = max(ready, key=lambda address: seen[address].merit)
-    if len(members.voters) < state.voter_count:
-        cause = f"the cluster had {len(members.voters)} of {state.voter_count} voters"
-    else:
-        silent = min(members.voters & lost)
-        cause = f"{silent} had been silent for {seen[silent].silence:.0f} s"
-    wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
-    return Decision(wanted, "promoted", address, f"{address} became a voter, because {cause}")
 
 
 def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: frozenset[str]) -> Decision | None:
@@ -238,25 +193,34 @@ class _Callback:
 
 
 class Autopilot:
-    """Counts silence on every node, and makes the automatic changes on the leader."""
+    """Observes the members on every node, and makes the automatic changes on the leader."""
 
     def __init__(
         self,
         state: RaftState,
         reconfiguration: Reconfiguration,
+        transfer: LeadershipTransfer,
         level: Callable[[], int],
+        announce: Callable[[], None],
         *,
         voter_count: int | None,
         voter: bool,
+        zone: str,
         node_id_at: NodeIdAt | None,
         wall_clock: Callable[[], float],
     ) -> None:
-        """`level` returns the cluster's feature level. `voter_count` is None unless this node was started with
-        `discover`. `node_id_at` is None for a node without a network."""
+        """`level` returns the cluster's feature level. `announce` sends `MembersAre` to all peers. `voter_count` is
+        None unless this node was started with `discover`. `node_id_at` is None for a node without a network."""
         self._state, self._reconfiguration, self._level = state, reconfiguration, level
         self.voter_count, self.voter = voter_count or 0, voter or not voter_count
         self._node_id_at, self._wall_clock = node_id_at, wall_clock
-        self._check_at = self._observed_at = -inf
+        self._transfer, self._announce, self.zone = transfer, announce, zone
+        self.closing = False
+        """Whether this node has told the members that it is closing."""
+        self._leader_knows = False
+        self._check_at = self._observed_at = self._transfer_at = -inf
+        self._commits: deque[tuple[float, int]] = deque()  # (time, commit index) of the leader's recent checks
+        self._due = 0  # a member that lacks this entry does not keep up
         self._callbacks: dict[str, _Callback] = {}
         self.logged = state.committed_members
         """The last configuration whose changes were logged, or the one with which this node was opened or admitted."""
@@ -273,16 +237,48 @@ class Autopilot:
             for address, each in self._callbacks.items()
             if now < each.began + CALL_VALID or not each.call.done()
         }
-        if self._count_silence(now) and state.is_leader:
-            self._carry_out(decide(state.members, self._observations(), state.options))
+        self._note_commit_index(now)
+        if self._observe(now) and state.is_leader:
+            if self.closing and self._has_heir():
+                self._hand_over(2 * state.options.election_timeout)
+            seen = self._observations()
+            self._carry_out(decide(state.members, seen, state.options, state.address, self._wall_clock()))
 
-    def _count_silence(self, now: float) -> bool:
-        """Update the silence of all peers. Returns False if this node is cut off from the majority (rule 2)."""
+    def zones(self) -> dict[str, str]:
+        """Return the zones that this node and its peers are known to have, by name. Thread-safe."""
         state = self._state
+        zones = {state.address: self.zone} | {peer.address: peer.zone for peer in list(state.peers.values())}
+        return {address: zone for address, zone in zones.items() if zone}
+
+    def check_soon(self) -> None:
+        """Don't wait for the next heartbeat, because something has happened that may call for a change."""
+        self._check_at = -inf
+
+    def _note_commit_index(self, now: float) -> None:
+        """Update `_due`: what was committed `RECONNECT` seconds ago. Only the leader knows who has which entries."""
+        state, commits = self._state, self._commits
+        if not state.is_leader:
+            commits.clear()
+            self._due = 0
+            return
+        commits.append((now, state.commit_index))
+        while commits[0][0] <= now - max(RECONNECT, state.options.election_timeout):
+            self._due = commits.popleft()[1]
+
+    def _observe(self, now: float) -> bool:
+        """Update the silence and health of all peers. Returns False if this node is cut off from the majority."""
+        state, elapsed = self._state, now - self._observed_at
         if not self._sees_majority():
             return False
+        replace_after = max(state.options.replace_after, RECONNECT)
         for peer in state.peers.values():
-            peer.silence = next_silence(peer.silence, self._is_alive(peer), now - self._observed_at, state.options)
+            is_alive = self._is_alive(peer)
+            is_well = is_alive and peer.match_index >= self._due
+            if is_gap(elapsed, state.options):
+                peer.silence, peer.health = 0.0, Health(is_well)
+            else:
+                peer.silence = next_silence(peer.silence, is_alive, elapsed)
+                peer.health = next_health(peer.health, is_well, elapsed, replace_after)
         self._observed_at = now
         return True
 
@@ -300,24 +296,73 @@ class Autopilot:
         return any(other.report is not None and peer.address in other.report.links for other in state.peers.values())
 
     def _observations(self) -> Observations:
-        state, up_to_date = self._state, self._reconfiguration.up_to_date_standbys()
-        seen = {state.address: Observation(voter_count=self.voter_count)}
+        state, up_to_date = self._state, self._reconfiguration.up_to_date()
+        own = Place(self.zone, 1 if state.fitness is None else state.fitness.priority)
+        seen = {state.address: Observation(0.0, True, self.voter_count, place=own, closing=self.closing)}
+        reached = {peer.address for peer in state.peers.values() if peer.connected} & state.members.voters
         for address in state.members.all - {state.address}:
             peer = state.peers[address]
-            merit = not peer.disk_full, 1 if peer.fitness is None else peer.fitness.priority
-            seen[address] = Observation(peer.silence, address in up_to_date, peer.voter_count, peer.voter, merit)
+            place = Place(peer.zone, 1 if peer.fitness is None else peer.fitness.priority)
+            is_linked = peer.report is not None and reached <= {address, *peer.report.links}
+            seen[address] = Observation(
+                peer.silence, address in up_to_date, peer.voter_count, peer.voter, peer.health, place, peer.closing,
+                equipped=is_linked and not peer.disk_full,
+            )  # fmt: skip
         return seen
+
+    def _hand_over(self, pause: float) -> None:
+        """Leader: begin a transfer, unless one began less than `pause` seconds ago. Each attempt holds up writes."""
+        now = self._state.clock()
+        if self._transfer.target is None and now >= self._transfer_at + pause and self._transfer.begin():
+            self._transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
         """Append the new configuration, if a change is possible now. Returns whether it was appended."""
         if decision is None or not self._state.is_leader or self._level() < AUTOPILOT_LEVEL:
             return False
         wanted, action, address, reason = decision
+        if self._state.address not in wanted.voters:
+            self._hand_over(RETRY_AFTER)
+            return False
         if action is not None and wanted.autopilot is not None:
             change = MemberChange(self._state.log.last_index + 1, self._wall_clock(), action, address, reason)
             changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
             wanted = replace(wanted, autopilot=msgspec.structs.replace(wanted.autopilot, changes=changes))
         return self._reconfiguration.try_change(wanted)
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    def prepare_to_stop(self) -> bool:
+        """Tell the members that this node is closing, and return whether it may stop now (rule 7). The caller repeats
+        this until it may, or until the caller's time is up."""
+        state = self._state
+        if state.members.autopilot is None:
+            return True
+        if not self.closing:
+            self.closing = True
+            self.check_soon()
+            self._announce()
+            # The answer shows that the leader has read the announcement, which a closed socket might otherwise discard.
+            self._reconfiguration.ask_progress(lambda _: setattr(self, "_leader_knows", True))
+        return self._leader_knows and not (self._sees_majority() and self._is_needed(state.members.autopilot))
+
+    def _is_needed(self, autopilot: AutopilotState) -> bool:
+        """Whether this node, which is closing, still has to hand over leadership or its vote."""
+        state, members, leader = self._state, self._state.members, self._state.leading_peer
+        if state.address not in members.voters | state.committed_members.voters:
+            return False
+        if leader is not None and leader.release is not None and leader.release.level < CLOSING_LEVEL:
+            return False
+        if members.index > state.commit_index or (state.is_leader and self._has_heir()):
+            return True
+        staying = {peer.address for peer in state.peers.values() if not peer.closing and self._is_alive(peer)}
+        return bool(staying & (members.all if len(members.voters) > autopilot.voter_count else members.standbys))
+
+    def _has_heir(self) -> bool:
+        """Leader: whether a voter that is not closing could take over."""
+        state = self._state
+        voters = (state.peers[address] for address in state.members.voters - {state.address})
+        return any(peer.connected and peer.health.is_well and not peer.closing for peer in voters)
 
     # -- nodes that call ----------------------------------------------------------------------------------------------
 
@@ -362,14 +407,16 @@ class Autopilot:
         if members.index <= before.index:
             return
         self.logged = members
-        self._check_at = -inf  # between a promotion and its demotion, the cluster can't afford another loss
+        self.check_soon()  # a vote moves in two changes, and the second should follow at once
         if members.autopilot is None and before.autopilot is not None:
             for peer in self._state.peers.values():
-                peer.silence = 0.0  # it may not be counted any more
+                peer.silence, peer.health = 0.0, Health()  # they may not be counted any more
             logger.warning("%s: no member uses discover any more, so all standbys become voters", address)
+        has_successor = before.autopilot is not None and len(before.voters) > before.autopilot.voter_count
+        losses = ("forgotten", "replaced") if has_successor else ("demoted", "forgotten", "replaced")
         for change in members.changes:
             if change.index > before.index:
-                level = logging.WARNING if change.action in ("demoted", "forgotten", "replaced") else logging.INFO
+                level = logging.WARNING if change.action in losses else logging.INFO
                 logger.log(level, "%s: %s", address, self._state.with_addresses(change.reason))
 
     def _warn_of_own_state(self) -> None:

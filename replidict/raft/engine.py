@@ -83,10 +83,11 @@ class Engine(SyncObj):
         leader_priority: int = 1,
         voter_count: int | None = None,
         voter: bool = True,
+        zone: str = "",
         node_id_at: NodeIdAt | None = None,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """`machine` must already contain the state from `store`. The last four arguments are those of `Autopilot`."""
+        """`machine` must already contain the state from `store`. The last five arguments are those of `Autopilot`."""
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
         self.machine, self.listener = machine, listener
         self.store, self.log, self.peers = state.store, state.log, state.peers
@@ -119,8 +120,8 @@ class Engine(SyncObj):
             lambda address, node_id: self.autopilot.on_newcomer(address, node_id),
         )  # fmt: skip
         self.autopilot: Autopilot = Autopilot(
-            state, self.reconfiguration, lambda: machine.level,
-            voter_count=voter_count, voter=voter, node_id_at=node_id_at, wall_clock=wall_clock,
+            state, self.reconfiguration, self.transfer, lambda: machine.level, self._announce_members,
+            voter_count=voter_count, voter=voter, zone=zone, node_id_at=node_id_at, wall_clock=wall_clock,
         )  # fmt: skip
         self.forwarding = Forwarding(state, outbox, self.elections, self.propose)
         self.superseded = Superseded(state, self.elections)
@@ -402,12 +403,20 @@ class Engine(SyncObj):
         return msg.MembersAre(
             state.term, members.index, members.voters, members.learners, members.node_ids, members.readers,
             state.options.election_timeout, members.autopilot, self.store.identity.node_id,
-            self.autopilot.voter_count, self.autopilot.voter,
+            self.autopilot.voter_count, self.autopilot.voter, self.autopilot.zone, self.autopilot.closing,
         )  # fmt: skip
+
+    def _announce_members(self) -> None:
+        message = self.members_are()
+        for peer in self.peers.values():
+            self.outbox.send(peer, message)
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         peer.election_timeout = message.election_timeout
         peer.voter_count, peer.voter = message.voter_count, message.voter
+        peer.zone, peer.closing = message.zone, message.closing
+        if message.closing:
+            self.autopilot.check_soon()
         self.on_members_reported(message)
 
     def on_non_member(self, message: msg.MembersAre) -> None:
@@ -436,9 +445,7 @@ class Engine(SyncObj):
     def _settle_membership(self, committed: MemberSet) -> None:
         """Announce a newly committed configuration to all peers, including those that it removes. Raises `RemovedError`
         if it removes this node for good."""
-        message = self.members_are()
-        for peer in self.peers.values():
-            self.outbox.send(peer, message)
+        self._announce_members()
         self.replicated_log.follow_configuration()
         self.autopilot.on_committed(committed)
         if committed.stored().excludes(self.store.identity):

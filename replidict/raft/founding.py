@@ -18,6 +18,9 @@ Rules:
    elect a leader.
 6. A node records that it is joining before it asks to join. From then on, no founding that includes it can succeed.
 7. A node that finds two clusters joins neither.
+8. The founders are placed like any voters (see `raft.votes`), but the proposer must be one of them. So a node that
+   would make the placement worse waits for some rounds before it proposes. It can't wait for ever, because the better
+   nodes may not know of enough others.
 
 Promises are requested in the order of the node ids. So of several simultaneous proposals, one gets them all.
 """
@@ -31,11 +34,15 @@ from msgspec.structs import replace
 
 from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
+from replidict.raft.votes import Place, choose_voters, weakness
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity, Members
 
 SILENT_ROUNDS = 5
 """For how many rounds a member that has stopped answering still counts as a second cluster (rule 7)."""
+
+DEFERRED_ROUNDS = 10
+"""For how many rounds a node leaves the founding to better placed nodes (rule 8)."""
 
 NAMED_MAX = 5
 """How many addresses a message lists."""
@@ -75,17 +82,19 @@ class Newcomer:
         save: Callable[[Promises], None],
         enter: Callable[[InitialState], None],
         new_cluster_id: Callable[[], str],
+        place: Place = Place(),  # noqa: B008 -- frozen
     ) -> None:
         """`save` stores the promises, and `enter` makes the node a member. Both return once that is on disk."""
         self._address, self._node_id = identity.address, identity.node_id
         self._promises, self._voter, self._voter_count = promises, voter, voter_count
         self._save, self._enter, self._new_cluster_id = save, enter, new_cluster_id
+        self._place = place
         self._listed: list[str] = []
         self._lookup_error = "it has not returned yet"
         self._proposing = False
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
         self._found_in: dict[str, int] = {}  # the round in which each address last answered
-        self._rounds = self._joins = 0
+        self._rounds = self._joins = self._deferred = 0
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
         self.in_conflict: list[str] = []
@@ -99,7 +108,7 @@ class Newcomer:
         known = {*self._listed, *(address for given in promises.given for address in given.founders)}
         return NodeReport(
             self._node_id, self._address, "", sorted(known), self._lookup_error, self._voter, self._voter_count,
-            promises, withdrawn=promises.proposed - self._proposing,
+            promises, promises.proposed - self._proposing, *self._place,
         )  # fmt: skip
 
     def answer(self, founding: Founding | None) -> NodeReport:
@@ -201,9 +210,14 @@ class Newcomer:
         if not self._voter:
             self.waiting_for = "the nodes that may vote to found the cluster"
             return
-        others = sorted((each.address, each.node_id) for each in nodes.values() if each.voter)
-        others.remove((self._address, self._node_id))
-        founders = dict([(self._address, self._node_id), *others][: wanted_voters(nodes.values())])
+        places = {node_id: Place(each.zone, each.leader_priority) for node_id, each in nodes.items() if each.voter}
+        count = wanted_voters(nodes.values())
+        chosen, best = choose_voters([self._node_id], count, places), choose_voters([], count, places)
+        if self._deferred < DEFERRED_ROUNDS and weakness(chosen.values()) > weakness(best.values()):
+            self._deferred += 1
+            self.waiting_for = "a node with a better zone or leader_priority to found the cluster"
+            return
+        founders = {nodes[node_id].address: node_id for node_id in chosen}
         number = self._promises.proposed + 1
         founding = Founding(self._new_cluster_id(), self._node_id, number, addresses, sorted(nodes), founders)
         for report in nodes.values():

@@ -56,9 +56,9 @@ class LeadershipTransfer:
         self._held: list[bytes] = []
 
     def begin(self, target: str | None = None) -> bool:
-        """Start a transfer to `target`. If `target` is None, choose a connected voter: one that is up to date if
-        possible, and then the one with the highest priority. Returns False if this node is not the leader, or if no
-        suitable voter is connected."""
+        """Start a transfer to `target`. If `target` is None, choose a connected voter: one that is not closing and
+        up to date if possible, and then the one with the highest priority. Returns False if this node is not the
+        leader, or if no suitable voter is connected."""
         state = self._state
         wanted = state.members.voters if target is None else state.members.voters & {target}
         able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
@@ -68,11 +68,12 @@ class LeadershipTransfer:
         self._deadline = state.clock() + state.options.election_timeout
         return True
 
-    def _rank(self, peer: Peer) -> tuple[bool, int, int, str]:
+    def _rank(self, peer: Peer) -> tuple[bool, bool, int, int, str]:
         state = self._state
         has_answered = peer.match_index > 0 and peer.heard_at > state.clock() - 2 * state.options.heartbeat
         priority = 1 if peer.fitness is None else peer.fitness.priority
-        return has_answered and peer.match_index >= state.commit_index, priority, peer.match_index, peer.address
+        is_up_to_date = has_answered and peer.match_index >= state.commit_index
+        return not peer.closing, is_up_to_date, priority, peer.match_index, peer.address
 
     def hold(self, command: bytes) -> None:
         """Keep a command until the transfer has ended (rule 1)."""
@@ -320,9 +321,9 @@ class Reconfiguration:
 
     def _awaits_promotion(self) -> bool:
         """Whether there are fewer voters than `voter_count`, and a standby is ready to be promoted (rule 6)."""
-        members = self._state.members
+        members, peers = self._state.members, self._state.peers
         has_vacancy = members.autopilot is not None and len(members.voters) < members.autopilot.voter_count
-        return has_vacancy and bool(self.up_to_date_standbys())
+        return has_vacancy and any(not peers[address].closing for address in self.up_to_date() & members.standbys)
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
         """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""
@@ -372,10 +373,10 @@ class Reconfiguration:
                     )
                 return
 
-    def up_to_date_standbys(self) -> set[str]:
-        """Leader: return the standbys that answer, have caught up (rule 2), and are not known to have another state."""
+    def up_to_date(self) -> set[str]:
+        """Leader: return the peers that answer, have caught up (rule 2), and are not known to have another state."""
         state = self._state
-        near = state.members.standbys & self._near() - set(self._digest_comparison.differing)
+        near = self._near() - {state.address, *self._digest_comparison.differing}
         return {address for address in near if self._has_caught_up(state.peers[address])}
 
     def _has_caught_up(self, peer: Peer) -> bool:

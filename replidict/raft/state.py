@@ -11,7 +11,7 @@ from enum import Enum
 from functools import cached_property
 from math import inf
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 import msgspec
 from pysyncobj.node import Node
@@ -35,6 +35,16 @@ from replidict.version import Release
 # (etcd calls this "progress").
 
 
+class Health(NamedTuple):
+    """How a member has been doing, as far as this node has seen (see `raft.votes`)."""
+
+    is_well: bool = True
+    well_for: float = 0.0
+    """For how many seconds it has been well without a break."""
+    trouble: float = 0.0
+    """For how many seconds it has been in trouble."""
+
+
 class Peer:
     """Another member of the cluster. `address` is its name (see `raft.addresses`). The indices are valid only while
     this node is the leader.
@@ -54,6 +64,8 @@ class Peer:
         self.voter = True
         self.silence = 0.0  # for how many seconds the peer has been silent; written by `Autopilot`
         self.stored = 0  # the last committed entry that is known to be on its disk; written by `Addresses`
+        self.health = Health()  # written by `Autopilot`
+        self.zone, self.closing = "", False  # as last reported, even if that connection has ended
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0

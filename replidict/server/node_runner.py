@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import os
 import random
+import time
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -24,10 +25,10 @@ from replidict.copy.dict_copy import STUCK_POLL
 from replidict.copy.runner import ThreadRunner, open_runners
 from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
 from replidict.machine.codec import Codec
-from replidict.node.admin import ClusterAdmin
+from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
 from replidict.node.backups import Automatic, Backups
 from replidict.node.raft_node import RaftNode
-from replidict.options import NO_NETWORK
+from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.member_names import MOVING_LEVEL, without_id
@@ -155,6 +156,7 @@ class NodeRunner(ThreadRunner):
                 leader_priority=settings.leader_priority,
                 voter_count=None if settings.discover is None else settings.voter_count,
                 voter=settings.voter or settings.discover is None,
+                zone=settings.zone or "",
                 node_id_at=None if security is None else partial(_node_id_at, security),
                 wake=self._wake,
                 boot_id=boot_id(),
@@ -318,6 +320,22 @@ class NodeRunner(ThreadRunner):
         super()._revoke(seconds)
         if self._attached is not None:
             self._attached.await_ended_leases(seconds)
+
+    @override
+    def _hand_over(self) -> None:
+        """With `discover`, keep running until leadership and this node's vote have moved, if they can."""
+        node, deadline = self.node, clock() + HAND_OVER_WITHIN
+        if node.engine.state.members.autopilot is None:
+            return
+        with suppress(ReplidictError):  # the node has stopped
+            while node.read_only is None and node.stuck is None:
+                call = node.call(node.engine.autopilot.prepare_to_stop)
+                if call.wait(max(deadline - clock(), 0.0)) and call.result():
+                    return
+                if clock() >= deadline:
+                    logger.warning("%s: could not hand over its vote within %g s", self.address, HAND_OVER_WITHIN)
+                    return
+                time.sleep(RETRY_PAUSE)
 
     @override
     def _await_stop(self) -> bool:

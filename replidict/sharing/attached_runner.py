@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine.codec import Codec, FaithfulCodec
-from replidict.options import NO_NETWORK, Options
+from replidict.options import HAND_OVER_WITHIN, NO_NETWORK, Options
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.failures import AttachOnlyError
 from replidict.remote.admin import RemoteAdmin
@@ -214,7 +214,7 @@ class AttachedRunner(RemoteRunner):
                 if name in ("durability", "lease_reads"):
                     return ValueError(f"{self.path}: {why}")
                 self._log_throttle.log(name, clock(), why)
-            for name in ("leader_priority", "discover", "voter_count") if wanted.address != NO_NETWORK else ():
+            for name in ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ():
                 ours, theirs = getattr(wanted, name), getattr(reply.settings or wanted, name)
                 if ours != theirs:
                     ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
@@ -374,11 +374,13 @@ class AttachedRunner(RemoteRunner):
         """If no other program is attached to the node process, wait until that process has released the directory."""
         unused, self._unused = self._unused, None
         left, self._link.left = self._link.left, None
+        discovers = self._settings is not None and self._settings.discover is not None
+        seconds = LEAVE_WITHIN + (HAND_OVER_WITHIN if discovers else 0.0)
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_WR)
                 _, copy = unix.peer_of(sock)
                 # A uWSGI worker must not wait here: it might get a second signal, and hang.
-                unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else LEAVE_WITHIN)
+                unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else seconds)
                 reap(copy)

@@ -22,6 +22,7 @@ from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
 from tests.support.clusters import Dict, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
 from tests.support.http import port as port
+from tests.support.internals import runner_of
 from tests.support.serving import leader_of, status, three
 
 pytestmark = [
@@ -162,7 +163,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
 def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
     """The page shows which member is a standby, and why the votes have moved. Standbys don't make a majority."""
     addresses = free_addresses(5)
-    same: dict[str, Any] = {"discover": addresses, "options": Options(replace_after=3, durability="process")}
+    same: dict[str, Any] = {"discover": addresses, "zone": "rack-1", "options": Options(durability="process")}
     with ExitStack() as stack:
         nodes = {
             address: stack.enter_context(ReplicatedDict(tmp_path / str(number), address=address, **same))
@@ -177,15 +178,15 @@ def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webd
             assert browser.text("#changes-card") == ""
 
             nodes[lost].close()
-            browser.shows("#changes li:first-child", f"{lost} lost its vote, because it had been silent for")
-            browser.shows("#changes li:last-child", f"became a voter, because {lost} had been silent for")
+            browser.shows("#changes li:first-child", f"{lost} lost its vote, because it was closing")
+            browser.shows("#changes li:last-child", f"became a voter, because {lost} was closing")
             rows = browser.texts("#members tbody tr")
             assert any(lost in row and "standby" in row for row in rows) and not any("learner" in row for row in rows)
-            assert browser.fits(360)
+            assert all("rack-1" in row for row in rows) and browser.fits(360)
 
             promoted = nodes[shown].status().member_changes[0].address
             for address in (other, str(promoted)):
-                nodes[address].close()
+                runner_of(nodes[address]).close(farewell=False)
             browser.shows("#notice", "No majority: 1 of the 3 voters can be reached")
 
 

@@ -7,12 +7,15 @@ import time
 from contextlib import ExitStack
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from replidict import Options, RemovedError, ReplicatedDict
+from replidict.contrib.prometheus import Collector
 from tests.support.clusters import credentials, free_addresses, leader_of, wait_until, wire_of
 from tests.support.command import inspect, out
 
 pytestmark = pytest.mark.slow
+needs_unix = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 
 
 class Machines:
@@ -78,7 +81,7 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     wait_for_actions(d, lost, "demoted", "forgotten")
     assert {each.address: each.voter for each in d.members()} == dict.fromkeys(machines.nodes, True)
     promotion = next(each.last_change for each in d.members() if each.address == standby)
-    assert promotion.reason.startswith(f"{standby} became a voter, because {lost} had been silent for ")
+    assert promotion.reason == f"{standby} became a voter, because {lost} was closing"
     assert began < promotion.at < time.time()
     for change in d.status().member_changes:
         assert change.reason in out(d, "members")
@@ -91,6 +94,42 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert (back.status().node_id, back.status().standbys) == (node_id, (lost,))
     wait_for_actions(back, lost, "demoted", "forgotten", "returned")
     assert f"'{lost}' is no member" not in caplog.text
+
+
+@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+def test_the_vote_has_moved_when_close_returns(tmp_path, share):
+    """The only voter takes the cluster with it unless it waits."""
+    old, new = free_addresses(2)
+    arguments = {"discover": old, "voter_count": 1, "timeout": 60, **credentials()}
+    with ExitStack() as stack:
+        first = stack.enter_context(ReplicatedDict(tmp_path / "old", address=old, share=share, zone="a", **arguments))
+        first["k"] = 1
+        d = stack.enter_context(ReplicatedDict(tmp_path / "new", address=new, **arguments))
+        assert d.wait_ready()
+        first.close()
+        assert d.increment("k") == 2
+        assert {each.address: (each.voter, each.zone) for each in d.members()} == {old: (False, "a"), new: (True, None)}
+
+
+def test_the_founders_are_spread_over_the_zones_which_are_shown(tmp_path):
+    with ExitStack() as stack:
+        machines = Machines(tmp_path, stack)
+        machines.addresses = free_addresses(5)
+        zones = dict(zip(machines.addresses, ("rack-a", "rack-a", "rack-a", "rack-b", "rack-c"), strict=True))
+        d, *_ = [machines.open(address, zone=zone) for address, zone in zones.items()]
+        wait_until(lambda: {each.address: each.zone for each in d.members()} == zones, "all zones are known", 60)
+        assert (d.status().zone, d.status().voter_zones) == ("rack-a", ("rack-a", "rack-b", "rack-c"))
+        assert not d.status().member_changes
+        assert out(d, "members").count("rack-a") == 3 and "rack-a, rack-b, rack-c" in out(d, "status")
+        registry = CollectorRegistry()
+        registry.register(Collector(d))
+        assert registry.get_sample_value("replidict_zone_voters", {"zone": "rack-b"}) == 1
+
+
+@pytest.mark.parametrize("zone", ["", "a\nb", "x" * 101, 1])
+def test_a_zone_is_a_short_printable_str(tmp_path, zone):
+    with pytest.raises(ValueError, match=r"zone=.*: must be None, or a str of 1 to 100 printable characters"):
+        ReplicatedDict(tmp_path, zone=zone)
 
 
 def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):

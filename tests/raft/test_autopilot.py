@@ -3,13 +3,15 @@
 import random
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from replidict.autopilot_state import AutopilotState, MemberChange
 from replidict.options import Options
 from replidict.protocol import peer_messages
-from replidict.raft.autopilot import CHANGES_MAX, FORGOTTEN_MAX, RECONNECT, Observation, decide, take_back
-from replidict.raft.state import MemberSet
+from replidict.raft.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
+from replidict.raft.state import Health, MemberSet
+from replidict.raft.votes import RECONNECT, Observation, Place
 from replidict.transport.handshake import FIRST_INPUT_MAX_BYTES
 
 OPTIONS = Options()
@@ -25,40 +27,73 @@ def some_cluster(rng):
     state = AutopilotState(rng.choice((1, 3, 5)), {address: count for address, count in counts.items() if count})
     readers = frozenset(address for address in sorted(learners) if rng.random() < 0.2)
     members = MemberSet(1, voters, learners, readers, {each: f"id {each}" for each in addresses}, state)
-    seen = {LEADER: Observation(voter_count=counts[LEADER])}
-    for address in addresses[1:]:
-        silence = rng.choice((0, 0, 0, 59, 61, 3599, 3601))
-        live = Observation(0, rng.random() < 0.7, counts[address], voter=rng.random() < 0.9)
-        seen[address] = Observation(silence) if silence else live
+    seen = {}
+    for address in addresses:
+        place = Place(rng.choice(("", "a", "b", "c")), rng.choice((0, 1, 1, 2)))
+        silence, closing = rng.choice((0, 0, 0, 0, 0, 59, 61, 3599, 3601)), rng.random() < 0.1
+        if address == LEADER:
+            seen[address] = Observation(0, True, counts[address], place=place)
+        elif silence:
+            seen[address] = Observation(silence, health=Health(False, 0, silence), place=place, closing=closing)
+        else:
+            health, is_up_to_date, voter = Health(True, rng.choice((59, 61))), rng.random() < 0.8, rng.random() < 0.9
+            seen[address] = Observation(0, is_up_to_date, counts[address], voter, health, place, closing)
     return members, seen
 
 
-def settled(members, seen, options=OPTIONS):
-    """Carry out decisions until none is left. Each must change at most one voter."""
-    for _ in range(len(seen) * 4):
-        if (decision := decide(members, {address: seen[address] for address in members.all}, options)) is None:
-            return members
-        assert len(decision.members.voters ^ members.voters) <= 1
-        members = decision.members
+def steps(members, seen, options=OPTIONS):
+    """Carry out decisions until none is left, and yield the members before and after each. If the leader is demoted,
+    another voter takes over."""
+    for index in range(len(seen) * 6):
+        leader = min(members.voters)
+        if (decision := decide(members, {each: seen[each] for each in members.all}, options, leader, 0.0)) is None:
+            return
+        after, action, address, reason = decision
+        if action is not None:
+            changes = [*after.autopilot.changes, MemberChange(index, 0.0, action, address, reason)]
+            after = replace(after, autopilot=msgspec.structs.replace(after.autopilot, changes=changes))
+        yield members, after
+        members = after
     pytest.fail("the decisions never end")
 
 
-def test_decisions_end_with_enough_voters_and_harm_no_live_member():
+def settled(members, seen, options=OPTIONS):
+    return [members, *(after for _, after in steps(members, seen, options))][-1]
+
+
+def tolerance(members, seen):
+    return sum(not seen[address].silence for address in members.voters) - len(members.voters) // 2 - 1
+
+
+def test_no_step_weakens_the_cluster_and_the_steps_end():
     rng = random.Random(1)
+    for _ in range(3000):
+        first, seen = some_cluster(rng)
+        for before, after in steps(first, seen) if tolerance(first, seen) >= 0 else ():
+            count = after.autopilot.voter_count
+            assert len(after.voters ^ before.voters) <= 1
+            for address in before.voters - after.voters:
+                has_successor = len(before.voters) > count
+                assert seen[address].silence > 60 or seen[address].closing or has_successor
+                assert has_successor or any(seen[each].up_to_date for each in before.standbys)
+                if not (seen[address].closing and has_successor):
+                    assert tolerance(after, seen) >= tolerance(before, seen)
+            for address in after.voters - before.voters:
+                assert seen[address].up_to_date and seen[address].voter and not seen[address].closing
+                assert address not in before.readers and len(after.voters) <= count + 1
+            for address in before.all - after.all:
+                assert seen[address].silence > 3600 and address in before.autopilot.discovering
+                assert after.has_forgotten(f"id {address}")
+
+
+def test_no_ready_standby_is_left_beside_a_lost_or_closing_voter():
+    rng = random.Random(2)
     for _ in range(2000):
-        before, seen = some_cluster(rng)
-        after = settled(before, seen)
-        count, live_voters = after.autopilot.voter_count, {each for each in after.voters if seen[each].silence < 60}
-        assert all(seen[address].silence > 60 for address in before.voters - after.voters)
-        for address in before.all - after.all:
-            assert seen[address].silence > 3600 and address in before.autopilot.discovering
-            assert after.has_forgotten(f"id {address}")
-        for address in after.voters - before.voters:
-            assert seen[address].up_to_date and seen[address].voter and address not in before.readers
-            assert len(live_voters) <= count
-        assert len(after.voters) >= min(len(before.voters), count)
-        assert len(after.voters) <= count or after.voters == live_voters
-        assert len(live_voters) >= count or not any(seen[address].up_to_date for address in after.standbys)
+        members, seen = some_cluster(rng)
+        after = settled(members, seen) if tolerance(members, seen) >= 0 else None
+        if after and any(seen[each].up_to_date and not seen[each].closing for each in after.standbys):
+            assert not any(seen[each].silence > 60 or seen[each].closing for each in after.voters)
+            assert len(after.voters) >= after.autopilot.voter_count or any(seen[each].silence for each in after.voters)
 
 
 def one_voter_and(*standbys, voter_count=1):
@@ -73,10 +108,29 @@ def test_tiny_options_leave_time_to_reconnect():
     assert settled(members, seen, Options(replace_after=0.01, forget_after=0.01)) == members
 
 
-def test_room_on_disk_counts_before_priority():
-    merits = {"a:1": (True, 1), "b:1": (False, 9), "c:1": (True, 2)}
-    seen = {LEADER: Observation()} | {each: Observation(up_to_date=True, merit=merits[each]) for each in merits}
-    assert settled(one_voter_and(*merits, voter_count=2), seen).voters == {LEADER, "c:1"}
+def test_room_on_disk_counts_before_the_zone_and_that_before_priority():
+    places = {LEADER: Place("a"), "a:1": Place("a", 9), "b:1": Place("b", 9), "c:1": Place("b", 2), "d:1": Place("b")}
+    seen = {each: Observation(up_to_date=True, place=places[each], equipped=each != "b:1") for each in places}
+    assert settled(one_voter_and(*places.keys() - {LEADER}, voter_count=2), seen).voters == {LEADER, "c:1"}
+
+
+def test_ties_follow_the_node_ids():
+    seen = dict.fromkeys((LEADER, "a:1", "b:1", "c:1"), Observation(up_to_date=True))
+    assert settled(one_voter_and("b:1", "a:1", "c:1", voter_count=2), seen).voters == {LEADER, "b:1"}
+
+
+@pytest.mark.parametrize(("well_for", "voter"), [(59, LEADER), (61, "n1:1")])
+def test_a_vote_moves_only_to_a_standby_that_has_been_healthy_for_replace_after(well_for, voter):
+    preferred = Observation(up_to_date=True, health=Health(True, well_for), place=Place(priority=2))
+    assert settled(one_voter_and("n1:1"), {LEADER: Observation(up_to_date=True), "n1:1": preferred}).voters == {voter}
+
+
+def test_a_bare_majority_is_not_made_to_depend_on_a_standby():
+    """Three of five voters exist, and one of them is down. With a fourth, three would have to answer."""
+    members = one_voter_and("n1:1", "n2:1", "n3:1", voter_count=5)
+    members = replace(members, voters=frozenset({LEADER, "n1:1", "n2:1"}), learners=frozenset({"n3:1"}))
+    seen = dict.fromkeys(members.all, Observation(up_to_date=True)) | {"n2:1": Observation(9, health=Health(False))}
+    assert settled(members, seen) == members
 
 
 def test_voters_that_disagree_adopt_the_highest_count():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.founding import SILENT_ROUNDS, Ask, Newcomer
+from replidict.raft.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
 from replidict.storage.schema import Identity
 
 FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", "b:1": "b"})
@@ -84,3 +84,25 @@ def test_too_many_addresses_are_not_asked():
     node, known = newcomer(), [f"c:{port}" for port in range(1, ADDRESSES_MAX)]
     assert run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", known)}) == [Ask(["b:1"])]
     assert "more than 256 addresses" in node.waiting_for
+
+
+def proposed_founders(node, places):
+    """Run a round with nodes whose ids are in the opposite order of their addresses. Returns the ids of the founders
+    that it proposes."""
+    addresses = {node_id: f"{9 - number}:1" for number, node_id in enumerate(places)}
+    reports = {
+        addresses[each]: NodeReport(each, addresses[each], "", voter_count=3, zone=zone, leader_priority=priority)
+        for each, (zone, priority) in places.items()
+    }
+    foundings = [step.founding for step in run(node, list(reports), reports) if step.founding]
+    return "".join(sorted(foundings[0].founders.values())) if foundings else None
+
+
+def test_founders_are_chosen_by_zone_then_by_priority_then_by_id():
+    places = {"b": ("", 1), "c": ("x", 1), "d": ("x", 2), "e": ("y", 1), "f": ("y", 1), "g": ("x", 2)}
+    assert proposed_founders(newcomer(), places) == "ade"
+
+
+def test_a_node_leaves_the_founding_to_better_ones_but_not_for_ever():
+    node, places = newcomer(), dict.fromkeys("bcd", ("", 2))
+    assert [proposed_founders(node, places) for _ in range(DEFERRED_ROUNDS + 1)] == [None] * DEFERRED_ROUNDS + ["abc"]

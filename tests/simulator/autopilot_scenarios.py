@@ -7,8 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from replidict.node.admin import RETRY_PAUSE
+from replidict.options import HAND_OVER_WITHIN
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo, Verdict
 from replidict.raft.state import MemberSet
+from replidict.runtime.threads import Call
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine, SimulatedNode
@@ -39,10 +42,12 @@ def actions(cluster: Cluster, machine: Machine) -> list[str]:
     return [each.action for each in members(cluster).changes if each.address == machine.address]
 
 
-def start(cluster: Cluster, standbys: int = 1, voter_count: int = 3) -> tuple[Machine, list[Machine], list[Machine]]:
+def start(
+    cluster: Cluster, standbys: int = 1, voter_count: int = 3, replace_after: float = REPLACE_AFTER
+) -> tuple[Machine, list[Machine], list[Machine]]:
     """Start the founders with `discover`, and let standbys join. Returns the leader, the other voters and the
     standbys, once all have been live for a while."""
-    cluster.options = replace(cluster.options, replace_after=REPLACE_AFTER, forget_after=FORGET_AFTER)
+    cluster.options = replace(cluster.options, replace_after=replace_after, forget_after=FORGET_AFTER)
     founders = list(cluster.machines.values())
     for machine in founders:
         machine.voter_count = voter_count
@@ -88,11 +93,36 @@ def enter(cluster: Cluster, machine: Machine, seconds: float) -> bool:
     return True
 
 
-def join(cluster: Cluster, address: str, *, voter: bool = True, voter_count: int | None = 3) -> Machine:
+def join(
+    cluster: Cluster,
+    address: str,
+    *,
+    voter: bool = True,
+    voter_count: int | None = 3,
+    zone: str = "",
+    priority: int = 1,
+) -> Machine:
     machine = wipe(cluster, address)
-    machine.voter, machine.voter_count = voter, voter_count
+    machine.voter, machine.voter_count, machine.zone, machine.leader_priority = voter, voter_count, zone, priority
     expect(cluster, enter(cluster, machine, 10), f"{address} joins")
     return machine
+
+
+def begin_closing(machine: Machine) -> None:
+    """Close a node as `NodeRunner.close` does: it keeps running until it may stop, or until its time is up."""
+    node, loop = machine.node, machine.cluster.loop
+    deadline = loop.now + HAND_OVER_WITHIN
+
+    def poll(call: Call[bool] | None) -> None:
+        if node is None or machine.node is not node:
+            return
+        if loop.now >= deadline or (call is not None and call.done() and call.result()):
+            machine.close()
+        else:
+            pending = node.call(node.engine.autopilot.prepare_to_stop) if call is None or call.done() else call
+            loop.after(RETRY_PAUSE, partial(poll, pending))
+
+    poll(None)
 
 
 def restart(cluster: Cluster, machine: Machine, voter_count: int | None) -> None:
@@ -155,8 +185,8 @@ def _is_replaced_in_time(cluster: Cluster, lost: Machine, standby: Machine, mean
     deadline = cluster.loop.now + REPLACE_AFTER + 10
     lost.crash(silently=True)
     meanwhile()
-    until(cluster, lambda: lost.address in members(cluster).standbys, "it is demoted", deadline - cluster.loop.now)
-    expect(cluster, len(members(cluster).voters) == 3 and actions(cluster, standby) == ["promoted"], "three vote")
+    until(cluster, lambda: standby.address in members(cluster).voters, "it is replaced", deadline - cluster.loop.now)
+    expect(cluster, len(members(cluster).voters) == 3 and actions(cluster, lost) == ["demoted"], "three vote")
     next(m for a, m in cluster.machines.items() if a in members(cluster).voters and m is not standby).crash()
     write(cluster, standby)
 
@@ -229,7 +259,7 @@ def a_node_that_was_cut_off_leads(cluster: Cluster) -> None:
 
 
 def one_link_is_down(cluster: Cluster) -> None:
-    """A voter that only the leader can't reach is not silent."""
+    """A voter that only the leader can't reach is not silent. It keeps its vote while it has all entries."""
     first, (far, _), _ = start(cluster)
     before = members(cluster)
     cluster.network.block([(first.address, far.address), (far.address, first.address)])

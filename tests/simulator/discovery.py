@@ -1,11 +1,11 @@
 """`python -m tests.simulator.discovery --seeds 1000`: the whole life of clusters that use `discover=`.
 
 Empty machines with the real engine start at once, found a cluster, join it, and write to it. Meanwhile `discover=`
-gives partial, late and changing answers, and machines crash, are cut off, lose their disks, share an address, and are
-replaced. All lists overlap. No operator helps, except to empty the directory of a node that was replaced by a twin (a
-machine with the same address) while it was down.
+gives partial, late and changing answers, and machines crash, are closed or cut off, lose their disks, share an address,
+and are replaced. All lists overlap. No operator helps, except to empty the directory of a node that was replaced by a
+twin (a machine with the same address) while it was down.
 
-Besides the invariants of `founding` and `invariants`, which include "never a live member evicted":
+Besides the invariants of `founding` and `invariants`, which include those of `check_autopilot`:
 
 - There is only one cluster.
 - After the last fault, all machines become members, `voter_count` of them vote, and the feature level is 4.
@@ -35,6 +35,7 @@ from replidict.raft.state import MemberSet
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
+from tests.simulator.autopilot_scenarios import begin_closing
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import POINTS, Fault, disk_of
 from tests.simulator.founding import Admitted, BoxSite, Host, Site
@@ -44,6 +45,7 @@ from tests.simulator.scenarios import put
 OPTIONS = Options(
     heartbeat=0.25, election_timeout=1.0, replace_after=4.0, forget_after=8.0, log_retain=10, scrub_bytes_per_second=0
 )
+PLACES = [("", 1)] * 5 + [("a", 1), ("b", 1), ("b", 2)]
 FAULTS, HEALING = 30.0, 60.0
 """For how many simulated seconds there are faults, and how long the cluster may take to recover from them."""
 
@@ -57,6 +59,7 @@ class EngineHost(Host):
         super().__init__(site, address, voter=voter)
         self.machine = site.cluster.add(address, without_cluster(site.new_id(), Promises()))
         self.machine.voter_count, self.machine.voter = site.voter_count, voter
+        self.machine.zone, self.machine.leader_priority = site.rng.choice(PLACES)
         self.machine.on_start.append(self.begin_rounds)
         self.machine.on_end.append(partial(site.revive, self))
 
@@ -214,6 +217,7 @@ class EngineSite(Site):
             return
         rng, is_working = self.rng, self.cluster.checker.logs.highest_commit > 0
         kind = rng.choice(("crash", "long crash", "crash in a write", "partition", "wipe", "wipe", "twin", "replace"))
+        kind = "close" if rng.random() < 0.2 else kind
         if kind == "wipe" and self._may_lose(host):
             self.wipe(host)
         elif kind == "replace" and is_working and self._may_lose(host) and host.address not in self.twins:
@@ -229,6 +233,10 @@ class EngineSite(Site):
             self.duplicate(host)
             self._shared.add(host.node_id)
             self.cluster.checker.levels._best[self.twins[host.address].node_id] = host.machine.release.level
+        elif kind == "close":
+            self.note("closed nodes", host.address)
+            self.down_until[host] = self.loop.now + rng.uniform(0.0, 8.0)
+            begin_closing(host.machine)
         elif kind == "partition":
             self.partition({host.address, *(address for address in self.hosts if rng.random() < 0.2)})
         elif kind == "crash in a write":

@@ -11,7 +11,7 @@ The cost of each check is proportional to what has changed.
 - Membership: members change one at a time. A voter makes the change, starting from a committed configuration. Every
   node uses the last configuration in its log. A replaced disk counts as a new member. Only removed nodes stop because
   they are no longer members.
-- Never a live member evicted: see `check_autopilot`.
+- Never a live member evicted, and never weaker: see `check_autopilot`.
 - Determinism: nodes with the same applied index have the same state, including the order of keys and the sessions,
   whether they replayed the log or loaded the state.
 - Durability: what a node acknowledges is on its disk.

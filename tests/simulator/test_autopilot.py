@@ -6,6 +6,7 @@ import pytest
 
 from replidict.options import Options
 from tests.simulator import autopilot_scenarios as scenarios
+from tests.simulator import vote_scenarios
 from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, members, wait
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
@@ -35,13 +36,38 @@ def test_a_leader_that_was_paused_forgets_nobody():
         assert members(cluster) == before
 
 
-def test_the_demotion_follows_the_promotion_at_once():
-    """In between, the silent member is one of four voters, so the cluster would not survive another loss."""
+def test_the_promotion_follows_the_demotion_at_once():
+    """In between, there are two voters, so the cluster would not survive another loss."""
     with new_cluster(1, 3, OPTIONS) as cluster:
         _, (lost, _), (standby,) = scenarios.start(cluster)
         lost.crash()
-        until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", 2 * REPLACE_AFTER)
-        until(cluster, lambda: lost.address in members(cluster).standbys, "it is demoted", OPTIONS.heartbeat / 4)
+        until(cluster, lambda: lost.address in members(cluster).standbys, "it is demoted", 2 * REPLACE_AFTER)
+        until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", OPTIONS.heartbeat / 4)
+
+
+@pytest.mark.parametrize("same_address", [False, True])
+def test_a_deploy_with_default_options(same_address):
+    """The mutants' stories use a lease for reads. Here, all machines are replaced with the defaults."""
+    with new_cluster(2, 3, Options()) as cluster:
+        vote_scenarios.deploy(cluster, stop_first=same_address, same_address=same_address)
+
+
+def test_all_voters_close_at_once():
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        vote_scenarios.all_voters_close_at_once(cluster)
+
+
+def test_any_zone_can_be_lost():
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        vote_scenarios.every_zone_is_lost_in_turn(cluster)
+
+
+def test_a_preferred_standby_replaces_even_the_leader():
+    """The only voter must hand over to its successor, which then demotes it."""
+    with new_cluster(1, 1, OPTIONS) as cluster:
+        scenarios.start(cluster, standbys=0, voter_count=1, replace_after=3)
+        preferred = scenarios.join(cluster, "preferred:7000", voter_count=1, priority=2)
+        until(cluster, lambda: members(cluster).voters == {preferred.address}, "it is the only voter", 5)
 
 
 def test_standbys_cause_no_extra_full_steps():

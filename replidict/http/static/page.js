@@ -122,6 +122,7 @@ function members({status, members: known}) {
     const leads = address === status.leader;
     const reached = address === here || status.connected.includes(address);
     const parts = [[address, ""]];
+    if (member.zone) parts.push([member.zone, "tag zone"]);
     if (address === here) parts.push(["this node", "tag here"]);
     const role = leads ? ["leader", "tag leads"] : [kindOf(address, status, known), "tag"];
     const behind = leads ? 0 : member.match_index === null || !led ? null : Math.max(furthest - member.match_index, 0);

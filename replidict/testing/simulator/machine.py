@@ -237,6 +237,8 @@ class Machine:
         """A change takes effect at the next start."""
         self.voter_count: int | None = None
         """None unless the node uses `discover`. A change takes effect at the next start."""
+        self.zone = ""
+        """A change takes effect at the next start."""
         self.voter = True
         """False if the node must never get a vote. A change takes effect at the next start."""
         self.removed = False
@@ -377,6 +379,7 @@ class Machine:
                 leader_priority=self.leader_priority,
                 voter_count=self.voter_count,
                 voter=self.voter,
+                zone=self.zone,
                 node_id_at=partial(cluster.node_id_at, self),
                 wall_clock=lambda: self.time,
                 wake=self.wake,

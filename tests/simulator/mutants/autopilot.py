@@ -1,4 +1,4 @@
-"""Mutants of a cluster that uses `discover`. The rules are those of `raft.autopilot`."""
+"""Mutants of a cluster that uses `discover`. The rules are those of `raft.autopilot` and `raft.votes`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import Any
 import msgspec
 
 from replidict.autopilot_state import AutopilotState
-from replidict.raft import autopilot, reconfiguration
+from replidict.raft import autopilot, reconfiguration, votes
 from replidict.raft.autopilot import Autopilot
-from replidict.raft.state import MemberSet
+from replidict.raft.state import Health, MemberSet, Peer
+from replidict.raft.votes import Votes
 from replidict.storage import schema
 from tests.simulator import autopilot_scenarios as scenarios
+from tests.simulator import vote_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
@@ -26,18 +28,19 @@ def ask_the_others_about_silence() -> Replacements:
 @mutant("autopilot 1", scenario=scenarios.short_outages_change_nothing)
 def an_answer_ends_the_silence() -> Replacements:
     """Short outages add up, and a healthy voter loses its vote."""
-    original = autopilot.next_silence
-    yield autopilot, "next_silence", lambda silence, *rest: max(silence, original(silence, *rest))
+    original = autopilot.next_health
+
+    def next_health(health: Health, *rest: Any) -> Health:
+        after = original(health, *rest)
+        return after._replace(trouble=max(health.trouble, after.trouble))
+
+    yield autopilot, "next_health", next_health
 
 
 @mutant("autopilot 2", scenario=scenarios.a_paused_node_leads)
 def a_pause_is_not_silence() -> Replacements:
     """A node takes its own pause for the silence of others, and evicts a member that was live a moment ago."""
-
-    def next_silence(silence: float, is_alive: bool, elapsed: float, options: Any) -> float:
-        return 0.0 if is_alive or elapsed == float("inf") else silence + elapsed
-
-    yield autopilot, "next_silence", next_silence
+    yield autopilot, "is_gap", lambda elapsed, options: elapsed == float("inf")
 
 
 @mutant("autopilot 2", scenario=scenarios.a_node_that_was_cut_off_leads)
@@ -62,26 +65,19 @@ def promote_only_when_needed() -> Replacements:
 @mutant("autopilot 3", scenario=scenarios.too_many_voters, nodes=5)
 def demote_only_the_silent() -> Replacements:
     """A live voter loses its vote because there are too many."""
-
-    def demote(members: MemberSet, state: AutopilotState, seen: Any, lost: Any) -> Any:
-        _leader, *followers = seen
-        return original(members, state, seen, frozenset(followers))
-
-    original = autopilot.demote
-    yield autopilot, "demote", demote
+    yield Votes, "_finish_move", lambda self: self._demote(min(self._voters - {self._leader}), "there are too many")
 
 
 @mutant("autopilot 3", scenario=scenarios.too_many_voters, nodes=5)
 def keep_enough_voters() -> Replacements:
     """A silent voter is demoted although nobody takes its place, so its return no longer helps."""
-    original = autopilot.demote
-    yield autopilot, "demote", lambda members, state, *rest: original(members, AutopilotState(1), *rest)
+    yield Votes, "_demote_lost", lambda self: self._demote(min(self._lost), "it is lost") if self._lost else None
 
 
 @mutant("autopilot 3", scenario=scenarios.no_standby_is_fit)
 def promote_only_the_up_to_date() -> Replacements:
     """A standby that lags behind becomes a voter, and writes may have to wait for it."""
-    yield reconfiguration.Reconfiguration, "up_to_date_standbys", lambda self: set(self._state.members.standbys)
+    yield reconfiguration.Reconfiguration, "up_to_date", lambda self: set(self._state.peers)
 
 
 @mutant("autopilot 3", scenario=scenarios.no_standby_is_fit)
@@ -95,6 +91,72 @@ def read_replicas_never_vote() -> Replacements:
 def promote_before_the_next_removal() -> Replacements:
     """Removals in quick succession leave a single voter, although standbys are ready."""
     yield reconfiguration.Reconfiguration, "_awaits_promotion", lambda self: False
+
+
+@mutant("votes 1", scenario=vote_scenarios.a_voter_crashes_in_a_loop)
+def trouble_ends_only_with_stability() -> Replacements:
+    """A voter that crashes in a loop keeps its vote."""
+    yield votes, "STABLE_MAX", 0.0
+
+
+@mutant("votes 1", scenario=vote_scenarios.a_voter_never_catches_up)
+def health_is_progress() -> Replacements:
+    """A voter that answers keeps its vote, although it stores nothing."""
+    yield Autopilot, "_note_commit_index", lambda self, now: None
+
+
+@mutant("votes 3", scenario=vote_scenarios.the_standby_fails_when_it_is_promoted)
+def demote_the_lost_first() -> Replacements:
+    """A promotion beside a lost voter makes the majority depend on the standby."""
+    original = Votes.decide
+
+    def decide(self: Votes) -> Any:
+        is_first = self._lost and len(self._voters) == self._voter_count
+        return self._promote_best("a voter is lost") if is_first else original(self)
+
+    yield Votes, "decide", decide
+
+
+@mutant("votes 3", scenario=vote_scenarios.two_members_flap)
+def troubled_standbys_wait() -> Replacements:
+    """Two members that crash in a loop pass a vote back and forth."""
+    original = Votes._demote_lost
+
+    def demote_lost(self: Votes) -> Any:
+        return self._demote(min(self._lost), "it is lost") if self._lost and self._ready else original(self)
+
+    yield Votes, "_demote_lost", demote_lost
+
+
+@mutant("votes 4", scenario=vote_scenarios.start_then_stop)
+def promote_the_successor_first() -> Replacements:
+    """A running voter is demoted before it has a successor, so that the cluster can't lose another for a moment."""
+    yield Votes, "_succeed_closing", lambda self: self._demote_closing() if self._ready else None
+
+
+@mutant("votes 5", scenario=vote_scenarios.stop_then_start)
+def a_closed_voter_is_lost() -> Replacements:
+    """A closed voter keeps its vote for `replace_after`, and the next step of a deploy costs the majority."""
+    original = Peer.on_disconnected
+    yield Peer, "on_disconnected", lambda self: (original(self), setattr(self, "closing", False))
+
+
+@mutant("votes 5", scenario=vote_scenarios.a_voter_and_the_standby_close)
+def never_promote_the_closing() -> Replacements:
+    """A standby gets a vote just before it stops."""
+    yield Votes, "_is_ready", lambda self, member: member.up_to_date
+
+
+@mutant("votes 7", scenario=vote_scenarios.a_preferred_member_flaps)
+def a_preferred_standby_proves_itself() -> Replacements:
+    """A preferred member gets a vote whenever it is back, and loses it again, for ever."""
+    yield votes, "RECENT", 0
+
+
+@mutant("autopilot 7", scenario=vote_scenarios.the_only_voter_is_closed, nodes=1)
+def a_closing_voter_waits() -> Replacements:
+    """A voter stops before its vote has moved, and takes the majority with it."""
+    yield Autopilot, "_is_needed", lambda self, autopilot: False
 
 
 @mutant("autopilot", scenario=scenarios.a_minority_waits)
@@ -126,7 +188,9 @@ def forget_only_with_discover() -> Replacements:
 def forget_only_after_forget_after() -> Replacements:
     """A standby is removed after a few seconds of silence."""
     original = autopilot.decide
-    yield autopilot, "decide", lambda members, seen, options: original(members, seen, replace(options, forget_after=1))
+    yield autopilot, "decide", lambda members, seen, options, *rest: original(
+        members, seen, replace(options, forget_after=1), *rest
+    )  # fmt: skip
 
 
 @mutant("autopilot 4", scenario=scenarios.forgotten_members_return)
