@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import struct
-from bisect import bisect_left
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
+from itertools import chain
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -120,12 +121,16 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     """Return the `summary` of each range, with only one pass over the keys."""
     if len(ranges) == 1:
         return [summary([items[key] for key in each.among(items)]) for each in ranges]
-    shortest = min(len(each.prefix) for each in ranges)
-    heads = {each.prefix[:shortest] for each in ranges}
-    texts, found = sorted(key for key in items if type(key) is str and key[:shortest] in heads), []
+    # The keys are not sorted, because that would hold the GIL for too long.
+    edges = sorted({edge for each in ranges for edge in each.bounds() if edge is not None})
+    between: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
+    for key, item in items.items():
+        if type(key) is str:
+            between[bisect_right(edges, key)].append(item)
+    found = []
     for first, behind in map(KeyRange.bounds, ranges):
-        end = None if behind is None else bisect_left(texts, behind)
-        found.append(summary([items[key] for key in texts[bisect_left(texts, first) : end]]))
+        end = None if behind is None else bisect_right(edges, behind)
+        found.append(summary([*chain(*between[bisect_right(edges, first) : end])]))
     return found
 
 

@@ -86,13 +86,17 @@ def test_old_keys_are_read_without_checking_the_prefix_again(d):
             assert t["b/1"] == 0
 
 
-def test_all_prefixes_are_summarized_in_one_pass_over_the_keys():
+def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
     class Counting(dict):
         passes = 0
 
         def __iter__(self):
             self.passes += 1
             return super().__iter__()
+
+        def items(self):
+            self.passes += 1
+            return super().items()
 
     rng = random.Random(0)
 
@@ -101,9 +105,13 @@ def test_all_prefixes_are_summarized_in_one_pass_over_the_keys():
 
     for _ in range(200):
         items = {key: SimpleNamespace(revision=rng.randrange(99)) for key in [5, *texts(10, 0)]}
-        prefixes, counting = texts(rng.choice((1, 4)), 1), Counting(items)
-        under = [[items[key] for key in items if key != 5 and key.startswith(prefix)] for prefix in prefixes]
-        assert summaries(counting, [*map(KeyRange, prefixes)]) == [*map(summary, under)] and counting.passes == 1
+        ranges, expected, counting = [], [], Counting(items)
+        for prefix in texts(rng.choice((1, 4)), 0):
+            first, behind = rng.choice(["", *texts(1, 0)]), rng.choice([None, *texts(1, 0)])
+            keys = [key for key in items if key != 5 and key.startswith(prefix) and key >= first]
+            ranges.append(KeyRange(prefix, first, behind))
+            expected.append(summary([items[key] for key in keys if behind is None or key < behind]))
+        assert summaries(counting, ranges) == expected and counting.passes == 1
 
 
 @pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
@@ -121,6 +129,23 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale):
             t[0] = "committed"
             d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
+
+
+def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d):
+    rng, keys = random.Random(0), [f"a/{number}" for number in range(8)]
+    for _ in range(150):
+        d.clear()
+        d.update(dict.fromkeys(rng.sample(keys, 5), 0))
+        own = {key: rng.choice([None, 2]) for key in rng.sample(keys, 3)}
+        page = {"after": rng.choice([None, *keys]), "limit": rng.randint(1, 3), "reverse": rng.random() < 0.5}
+        with suppress(TransactionConflict), d.transaction() as t:
+            for key, value in own.items():
+                t.pop(key, None) if value is None else t.set(key, value)
+            seen = t.scan("a/", **page)
+            t[0] = "committed"
+            key = rng.choice(keys)
+            d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+        assert 0 not in d or d.scan("a/", **page) == seen
 
 
 def test_a_page_reads_no_more_keys_than_it_returns(d):
