@@ -2,11 +2,12 @@
 
 Rules:
 
-1. An item that has not changed is found wherever it is. Equal items keep their order.
+1. An item that has not changed is found wherever it is. Equal items of the same class keep their order.
 2. A changed item is found by its identity, if no other item in either list has the same one. The identity is the field
    `id`. Without one, it is all fields that name something and have no fixed default: str, UUID and `..._id`, also in
    nested classes.
-3. Nothing else is guessed, neither from the position nor from similarity.
+3. An item whose `id` is no longer in the list has been removed.
+4. Nothing else is guessed, neither from the position nor from similarity.
 
 Items are compared by their plain data. Their values only supply the classes, because a set has no positions, and a
 validator may have sorted a list.
@@ -16,12 +17,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Set
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
 from msgspec import UNSET
 
 from replidict.operations.plain_data import FACTORY, NESTED, by_names, defaults_of, field_names, parts, without_root
+
+Trait = TypeVar("Trait", bound=Hashable)
 
 
 class ListItem(NamedTuple):
@@ -46,19 +49,23 @@ def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], 
     if not free or len(found) == len(olds):
         return found, unclear
     after = _grouped(news, _identity)
-    for identity, before in _grouped(olds, _identity).items():
-        now = after[identity]
+    missing: list[int] = []
+    for (kind, identity), before in _grouped(olds, _identity).items():
+        now = after[kind, identity]
         if identity and len(before) == len(now) == 1 and before[0] not in found and now[0] in free:
             found[before[0]] = now[0]
             free.remove(now[0])
+        elif now or "id" not in dict(identity):  # rule 3
+            missing += [position for position in before if position not in found]
     kinds = {type(news[position].value) for position in free}
-    return found, unclear + [at for at, old in enumerate(olds) if at not in found and type(old.value) in kinds]
+    return found, unclear + [position for position in missing if type(olds[position].value) in kinds]
 
 
-def _grouped(items: list[ListItem], by: Callable[[Any, Any], Hashable]) -> defaultdict[Hashable, list[int]]:
-    groups = defaultdict[Hashable, list[int]](list)
+def _grouped(items: list[ListItem], by: Callable[[Any, Any], Trait]) -> defaultdict[tuple[type, Trait], list[int]]:
+    """Return the positions of the items, by their class and the result of `by`."""
+    groups = defaultdict[tuple[type, Trait], list[int]](list)
     for position, item in enumerate(items):
-        groups[by(*item)].append(position)
+        groups[type(item.value), by(*item)].append(position)
     return groups
 
 
@@ -77,9 +84,10 @@ def _known_content(value: Any, data: Any) -> Hashable:
     if isinstance(data, Set):
         return frozenset(data)
     fields = list(_fields(value, data)) if type(data) in NESTED else []
-    if not fields:
+    kind: Any = type(without_root(value))
+    if not fields and field_names(kind) is None:
         return str(data)
-    return frozenset(
+    return kind, frozenset(
         (name, _known_content(part, stored))
         for name, part, stored, default in fields
         if not (stored in ([], {}) if default is FACTORY else type(stored) is type(default) and stored == default)

@@ -6,7 +6,7 @@ a class, and for which.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
@@ -94,7 +94,10 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
         was, now = _stored_keys(old, stored), _stored_keys(new, data)
         steps = {was[key]: now[key] for key in now if key in was}
-    elif _is_list_of_records(new, stored):
+    elif isinstance(old, Set) and new and len({*map(type, old), *map(type, new)}) > 1:
+        yield from _homeless_in_set(old, stored)
+        return
+    elif _is_list_of_records(old, new, stored):
         any_new = next(iter(news.values()), UNREADABLE)
         before = [ListItem(olds.get(position, any_new), item) for position, item in enumerate(stored)]
         steps, unclear = paired(before, [ListItem(news.get(at, any_new), item) for at, item in enumerate(data)])
@@ -105,25 +108,26 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
             yield from unknown_fields(olds.get(source, UNREADABLE), stored[source], news[target], data[target])
 
 
-def _is_list_of_records(value: Any, stored: Any) -> bool:
+def _is_list_of_records(old: Any, new: Any, stored: Any) -> bool:
     """Whether this is a list or set whose items may have moved, and may have fields. In a tuple such as
     `tuple[Line, int]`, each item has its place."""
-    kind: Any = type(value)
+    kind: Any = type(new)
     if isinstance(stored, dict) or field_names(kind) is not None or NESTED.isdisjoint(map(type, stored)):
         return False
-    return not (kind is tuple and 1 < len(stored) == len(value) == len(set(map(type, value))))
+    has_places = kind is tuple and 1 < len(stored) == len(new) == len(set(map(type, new)))
+    return not (has_places and (old is UNREADABLE or [*map(type, old)] == [*map(type, new)]))
 
 
 def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:
     """Return the name and the data of each field of a record that its class doesn't know."""
     names = field_names(kind)
+    tag_field = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
     if not isinstance(stored, dict):
-        is_tagged = getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None
-        return [] if names is None else list(enumerate(stored))[len(names) + is_tagged :]
+        return [] if names is None else list(enumerate(stored))[len(names) + (tag_field is not None) :]
     if names is not None:
         for _, path in alias_paths(kind):
             stored = _without(path, stored)
-        return [(name, field) for name, field in stored.items() if name not in names]
+        return [(name, field) for name, field in stored.items() if name not in names and name != tag_field]
     is_typed_dict = isinstance(old, Mapping) and old.keys() < stored.keys()  # it has ignored the unknown keys
     return [(name, field) for name, field in stored.items() if is_typed_dict and name not in old]
 
@@ -146,6 +150,15 @@ def _homeless(value: Any, stored: Any) -> Iterator[Unknown]:
         stored = by_names(kind, stored) if isinstance(stored, dict) else stored
         for step, part in parts(value, stored).items():
             yield from _homeless(part, stored[step])
+
+
+def _homeless_in_set(value: Set[Any], stored: Any) -> Iterator[Unknown]:
+    """Yield all unknown fields in a set of several classes. A set has no positions that would tell the class of a
+    stored item, so the class that knows the most of it is assumed."""
+    kinds: dict[Any, Any] = {type(each): each for each in value}
+    samples = [each for kind, each in kinds.items() if field_names(kind) is not None]
+    for item in stored:
+        yield from min(([*_homeless(each, item)] for each in samples), key=len, default=[])
 
 
 def _stored_keys(value: Mapping[Any, Any], data: dict[Any, Any]) -> dict[Any, Any]:

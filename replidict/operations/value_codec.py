@@ -208,8 +208,8 @@ class TypedCodec(ValueCodec):
         for each in unknown:
             if each.record is None:
                 raise Mismatch(
-                    f"it is unclear which item of the list has the field {brief(each.name)} now, because an item may "
-                    "have been either changed or replaced. Remove and add items in separate writes, or give them an id"
+                    f"it is unclear which item of the list has the field {brief(each.name)} now. Keep the items in a "
+                    "list and give each a unique id, or, to replace one, remove it and add the new one in two writes"
                 )
         value = self.decode_quickly(data)
         unstable = {each.path for each in guarded(differences, value, self.decode_quickly(data))}

@@ -137,7 +137,28 @@ class WiderFlat(Flat):
     street: str = Field("", validation_alias=AliasPath("address", "street"))
 
 
+class Login(msgspec.Struct, tag="login", frozen=True):
+    user: str
+
+
+class Logout(Login, tag="logout"):
+    pass
+
+
+class Stop(msgspec.Struct, tag="stop"):
+    pass
+
+
+def task(number, **more):
+    return {"id": number, "title": ""} | more
+
+
+def event(tag, user="a", **more):
+    return {"type": tag, "user": user} | more
+
+
 A, B = line("a", color="red"), line("b", color="blue")
+IN, OUT = event("login", color="red"), event("logout", color="blue")
 
 
 @pytest.mark.parametrize(
@@ -152,6 +173,14 @@ A, B = line("a", color="red"), line("b", color="blue")
         (list[Line | Card], [A], [Card()], [{"kind": "card"}]),
         (list[Point], [{"z": 3, "x": 1}], [Point(x=2), Point(x=1)], [{"x": 2, "y": 0}, {"x": 1, "y": 0, "z": 3}]),
         (list[Task], [{"id": 1, "title": "a", "z": 3}], [Task(id=1, title="b")], [{"id": 1, "title": "b", "z": 3}]),
+        (list[Task], [task(1, z=3), task(2, z=4)], [Task(**task(2)), Task(**task(3))], [task(2, z=4), task(3)]),
+        (list[Login | Logout], [IN, OUT], [Logout("a"), Login("a")], [OUT, IN]),
+        (list[Login | Logout], [IN], [Logout("a"), Login("a")], [event("logout"), IN]),
+        (tuple[Login | Logout, ...], (IN, OUT), (Logout("a"), Login("a")), (OUT, IN)),
+        (list[Login], [event("login")], [Login("b")], [event("login", "b")]),
+        (list[Stop], [{"type": "stop", "z": 3}], [Stop(), Stop()], [{"type": "stop", "z": 3}, {"type": "stop"}]),
+        (frozenset[Login | Logout], [event("logout")], frozenset({Login("a")}), [event("login")]),
+        (frozenset[Login | Logout], [IN, OUT], frozenset(), frozenset()),
         (list[Row], [["row", "a", 5]], [Row("b"), Row("a")], [["row", "b"], ["row", "a", 5]]),
         (list[Size], [{"width": 1, "z": 2}], [{"width": 3}, {"width": 1}], [{"width": 3}, {"width": 1, "z": 2}]),
         (list[Parcel], [{"Content": A}], [Parcel(Content=Line("a", 2))], [{"content": A | {"count": 2}}]),
@@ -191,6 +220,8 @@ def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected)
         (frozenset[Line], [A], frozenset({Line("new")})),
         (list[Point], [{"x": 1, "y": 1, "color": "red"}], [Point(x=1, y=2)]),
         (list[Order], [{"lines": [A]}], [Order(paid=True)]),
+        (list[Task], [task(1, color="red")], [Task(id=1, title="a"), Task(id=1, title="b")]),
+        (frozenset[Login | Logout], [IN, OUT], frozenset({Login("a"), Logout("a")})),
     ],
 )
 def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, stored, value):
@@ -241,6 +272,7 @@ def test_a_registration_keeps_unknown_fields(d):
 def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
     for kind, first, second in [
         (dict[str, Line], {"x": Line("a")}, {}),
+        (list[Login], [Login("a"), Login("b")], [Login("c")]),
         (Order, Order(lines=[Line("a"), Line("b")]), Order(lines=[Line("b")])),
         (Line | Card, Line("a"), Card()),
     ]:
