@@ -5,12 +5,22 @@ SEEDS ?= 100
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+BYTECODE := $(VENV)/.bytecode
+PIP := $(BIN)/python -m pip install --quiet --no-compile
 PYTEST := $(BIN)/python -m pytest --durations=10
+# Each worker takes whole files, in the order that tests/conftest.py gives them.
+BY_FILE := --dist=loadfile --no-loadscope-reorder
+
+# Only the files that have tests with this mark, because importing all the others takes long.
+marked = -m $(1) $$(grep -rl --include='test_*.py' mark.$(1) tests)
+
+# Modules are compiled when they are first imported. The tests start hundreds of interpreters, which must not repeat that.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Which folder imports which, and the like: `make lint` checks that.
 STRUCTURE := tests/test_architecture.py
 
-.PHONY: demo test test-real test-simulated test-slow bytecode lint simulate docs release foreign-suites windows clean
+.PHONY: demo test test-real test-simulated test-slow lint types simulate docs release foreign-suites windows clean
 
 demo: $(VENV)/.demo
 	$(BIN)/python -m examples.demo
@@ -21,40 +31,41 @@ $(VENV)/.demo: pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	touch $@
 
+# Types come first, because some tests run mypy, too, and use its cache.
 test: $(READY)
+	$(MAKE) --jobs=2 --output-sync=target types $(BYTECODE)
 	$(MAKE) --jobs=3 --output-sync=target lint test-real test-simulated
 
-test-real: bytecode
-	$(PYTEST) --numprocesses=3 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
+test-real: $(BYTECODE)
+	$(PYTEST) --numprocesses=3 $(BY_FILE) -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
-test-slow: bytecode
-	$(PYTEST) --numprocesses=4 --dist=loadfile -m slow
+test-slow: $(BYTECODE)
+	$(PYTEST) --numprocesses=4 $(BY_FILE) $(call marked,slow)
 
-# Only the files that have such tests, because importing all the others takes long.
-test-simulated: bytecode
-	$(PYTEST) -m simulated $$(grep -rl --include='test_*.py' mark.simulated tests)
+test-simulated: $(BYTECODE)
+	$(PYTEST) $(call marked,simulated)
 
-# The tests start hundreds of interpreters. With PYTHONDONTWRITEBYTECODE, each of them would compile the package.
-bytecode: $(READY)
-	$(BIN)/python -m compileall -q -j0 -x '/test_' replidict tests examples benchmarks
+# Compile the tests and what they import once, instead of in all workers at the same time.
+$(BYTECODE): $(READY)
+	$(BIN)/python -m compileall -q -x '/test_' replidict tests examples benchmarks
+	$(BIN)/python -m pytest --collect-only --quiet > $@.log || { cat $@.log; false; }
+	touch $@
 
-lint: $(READY)
+lint: types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
 	$(BIN)/python -m pytest $(STRUCTURE)
+
+types: $(READY)
+	$(BIN)/mypy
 
 simulate: $(READY)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
 
-docs: $(VENV)/.docs
+docs: $(VENV)/.group-docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	! grep -rlE '<(script|link|img|iframe)[^>]* (src|href)="?(https?:)?//' site --include='*.html'  # nothing from elsewhere
 	! grep -lE 'Unpicklable|Internals|DictCore' site/reference/*.html  # no internal classes
-
-$(VENV)/.docs: $(READY)
-	$(BIN)/python -m pip install --quiet --group docs
-	touch $@
 
 # The tests of Django and others, for those of `replidict.contrib`; without them some tests are skipped.
 foreign-suites: $(READY)
@@ -63,17 +74,20 @@ foreign-suites: $(READY)
 # Python for Windows under Wine: see tools/windows.py.
 windows: $(READY)
 	$(BIN)/mypy --platform win32 replidict
-	$(BIN)/python -m pip install --quiet uv
+	$(PIP) uv
 	$(BIN)/python -m tools.windows
 
-release: $(READY)
-	$(BIN)/python -m pip install --quiet --group release
+release: $(VENV)/.group-release
 	$(BIN)/python -m tools.release
 
 $(READY): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade pip
-	$(BIN)/python -m pip install --quiet --group dev --editable '.[serve,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
+	$(PIP) --upgrade pip
+	$(PIP) --group dev --editable '.[serve,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
+	touch $@
+
+$(VENV)/.group-%: $(READY)
+	$(PIP) --group $*
 	touch $@
 
 clean:

@@ -8,6 +8,7 @@ import os
 import signal
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +29,14 @@ settings.load_profile("seeded")
 
 STDERR = pytest.StashKey[int]()
 
+LONG_FILES = [
+    "docs/test_console_examples.py", "simulator/test_mutants.py", "compat/test_upgrade.py", "docs/test_deploy.py",
+    "storage/test_interrupted_writes.py", "api/test_typing.py", "simulator/test_discovery.py", "sharing/test_frozen.py",
+    "docs/", "chaos/", "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py",
+    "contrib/test_patroni_failover.py",
+]  # fmt: skip
+"""Files and folders below `tests/` that take much longer than their number of tests suggests."""
+
 
 def pytest_configure(config: pytest.Config) -> None:
     """Let Ctrl-C raise `KeyboardInterrupt`, because some tests send it. Programs that a shell has started in the
@@ -38,11 +47,31 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """With several workers, run the long files first, so that no worker is left alone with one at the end."""
+    sizes = Counter(item.path for item in items)
+
+    def rank(item: pytest.Item) -> tuple[int, int, Path]:
+        listed = (number for number, name in enumerate(LONG_FILES) if item.nodeid.startswith(f"tests/{name}"))
+        return next(listed, len(LONG_FILES)), -sizes[item.path], item.path
+
+    if hasattr(config, "workerinput"):
+        items.sort(key=rank)
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
     """Limit the time of a failed test's teardown. pytest lifts the limit at a failure, for the sake of debuggers."""
     seconds = float(node.config.getini("faulthandler_timeout"))
     if seconds and isinstance(node, pytest.Item) and not node.config.getoption("usepdb"):
         faulthandler.dump_traceback_later(seconds, file=node.config.stash[STDERR], exit=True)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Show the hints that tests have left although they passed."""
+    for report in terminalreporter.getreports("passed"):
+        if hint := dict(report.user_properties).get("hint"):
+            terminalreporter.write_line(f"{report.location[0]}: {hint}")
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -363,6 +363,12 @@ def test_no_test_imports_from_a_test_module() -> None:
     assert not wrong
 
 
+def test_only_test_modules_mark_tests():
+    """The Makefile finds slow and simulated tests by searching the test modules for these marks."""
+    helpers = [path for path in TESTS.rglob("*.py") if not path.name.startswith("test_")]
+    assert not [path for path in helpers if re.search(r"mark\.(slow|simulated)", path.read_text())]
+
+
 def test_modules_have_docstrings() -> None:
     """Every module has a docstring."""
     assert not [module for module in modules() if not ast.get_docstring(parse(module))]

@@ -17,6 +17,7 @@ import sys
 import tarfile
 import tempfile
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from email.message import Message
 from email.parser import BytesParser
 from pathlib import Path
@@ -63,7 +64,9 @@ def main() -> int:
     check_container_build()
     print(f"{wheel.name}, {sdist.name}: contents and metadata are right")
     sets = [(version, find_python(version), resolution) for version, resolution in SETS]
-    return max([attempt(*each, wheel) for each in [*sets, ("of the system", find_system_python(), "highest")]])
+    sets.append(("of the system", find_system_python(), "highest"))
+    with ThreadPoolExecutor(2) as pool:
+        return max(pool.map(lambda each: attempt(*each, wheel), sets))
 
 
 def run(*command: str | Path) -> None:

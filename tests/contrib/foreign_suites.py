@@ -36,7 +36,7 @@ def fetch(package: str) -> None:
         return
     with tempfile.TemporaryDirectory() as scratch:
         wanted = f"{package}=={version(package)}"
-        arguments = ["--quiet", "--no-deps", "--no-binary", ":all:", "--dest", scratch, wanted]
+        arguments = ["--quiet", "--no-deps", "--no-binary", package, "--dest", scratch, wanted]
         subprocess.run([sys.executable, "-m", "pip", "download", *arguments], check=True)
         (source,) = Path(scratch).iterdir()
         fresh = Path(scratch) / "tests"

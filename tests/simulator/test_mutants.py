@@ -18,11 +18,12 @@ FOUND_BY = {
     "fences-are-compared": 6, "forget-the-clock-of-a-last-life": 3, "fresh-by-own-term-only": 2,
     "granted-to-one": 1, "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "learners-do-not-count": 1,
     "learners-first": 1, "never-go-back-to-older-members": 1, "one-change-at-a-time": 1, "one-vote-a-term": 2,
-    "refuse-before-it-is-proposed": 8, "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1,
-    "wait-for-the-read-index": 4,
+    "refuse-before-it-is-proposed": 8, "send-again-what-may-be-lost": 1, "state-and-index-in-one-transaction": 3,
+    "tell-who-the-members-are": 1, "wait-for-the-read-index": 4,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
-others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried."""
+others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
+the run ends with the entry to put here."""
 
 
 @pytest.mark.parametrize("mutant", STORIES, ids=lambda mutant: mutant.name)
@@ -40,6 +41,9 @@ def test_a_story_finds_a_mutant(mutant: Mutant) -> None:
 
 
 @pytest.mark.parametrize("mutant", BY_SEEDS, ids=lambda mutant: mutant.name)
-def test_the_simulator_finds_a_mutant(mutant: Mutant) -> None:
+def test_the_simulator_finds_a_mutant(mutant: Mutant, request: pytest.FixtureRequest) -> None:
     """With the mutant, one of the first `mutant.within` seeds violates an invariant."""
-    assert find(mutant, FOUND_BY.get(mutant.name))[1] is not None, mutant.prevents
+    _, seeds = find(mutant, FOUND_BY.get(mutant.name))
+    assert seeds is not None, mutant.prevents
+    if seeds - 1 != FOUND_BY.get(mutant.name, 0):
+        request.node.user_properties.append(("hint", f'to save time, put "{mutant.name}": {seeds - 1} in FOUND_BY'))
