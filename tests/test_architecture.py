@@ -71,7 +71,7 @@ MAY_IMPORT = {
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
 the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
 
-PURE = {"autopilot_state", "errors", "runtime.gil", "version"}
+PURE = {"autopilot_state", "errors", "runtime.gil", "runtime.long_work", "version"}
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {

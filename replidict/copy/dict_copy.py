@@ -307,6 +307,9 @@ class DictCopy(ABC):
         """Return whether a step is due. Called after polling for new messages. `due` is what `idle_until` last
         returned."""
 
+    def keep_alive(self) -> None:  # noqa: B027 -- only a member has something to do
+        """Called regularly in the middle of long work (see `runtime.long_work`)."""
+
     def has_new_calls(self) -> bool:
         """Whether a write or a linearizable read has been under way since this method was last called."""
         called = self.proposals.called or self.reads.called

@@ -36,6 +36,7 @@ from replidict.machine.coordination import PIECE
 from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import paced
 from replidict.runtime.pauses import blame_pause
 from replidict.runtime.threads import Latch, SetOnce, end_daemons_quietly
 
@@ -265,7 +266,7 @@ class HeldLeases:
 
     def end_overdue(self) -> None:
         """Revoke the leases that were not renewed in time."""
-        for lease in list(self._held.values()):
+        for lease in paced(list(self._held.values())):
             if lease.granted and self._consensus.clock() >= lease.until:
                 self.expire(lease, self._not_renewed(lease))
 
@@ -326,7 +327,7 @@ class HeldLeases:
         self.due = inf
         self.end_overdue()
         granted = [lease for lease in list(self._held.values()) if lease.granted]
-        living = [lease for lease in granted if lease.users and now < lease.until]
+        living = [lease for lease in paced(granted) if lease.users and now < lease.until]
         renewal = min((lease.renewal for lease in living), default=inf)
         if renewal <= now and not self._renewing:
             self._renew(living, now)
@@ -355,7 +356,7 @@ class HeldLeases:
             self._renewing = False
             self.due = -inf
             if write.error is None:
-                for lease in leases:
+                for lease in paced(leases):
                     self.acknowledged(lease, sent)
 
         self._renewing, self._asked_at = True, sent
@@ -366,14 +367,14 @@ class HeldLeases:
 
     def elapse(self, seconds: float) -> None:
         """For tests: pretend that the last renewals were sent `seconds` earlier."""
-        for lease in list(self._held.values()):
+        for lease in paced(list(self._held.values())):
             lease.count_from(lease.counts_from - seconds)
         self.due = -inf
 
     def on_rows_changed(self, names: Iterable[str]) -> None:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
         leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
-        for number in leases:
+        for number in paced(leases):
             self._recheck(number)
         if leases and self._dead:
             self._end_dead(leases)

@@ -22,6 +22,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import on_long_work
 from replidict.runtime.operating_system import PipeEnd, pipe
 from replidict.runtime.threads import OWN_THREADS, OwnThread, clock, node_thread
 from replidict.runtime.watchdog import Sample, sampler
@@ -125,6 +126,7 @@ class CopyThread(OwnThread):
 
     def _run_node(self) -> None:
         self.sample = sampler()
+        on_long_work.set(self._copy.keep_alive)
         with node_thread():
             try:
                 failure = self._step_until_it_ends()

@@ -17,6 +17,7 @@ from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import KeyChange, Removal
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.fork_hooks import process_id
+from replidict.runtime.long_work import paced
 
 # -- watcher wakeups --------------------------------------------------------------------------------------------------
 #
@@ -112,7 +113,7 @@ class Waiters:
         if self._of_all:
             self._mark(self._of_all.pop(None), number)
         unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
-        for change in changes:
+        for change in paced(changes):
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
             key = canonical_key(change.key)
@@ -244,7 +245,7 @@ class History:
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
         if type(changes) is Removal:
-            size += sum([len(item.key) + len(item.value) for item in changes.items])
+            size += sum([len(item.key) + len(item.value) for item in paced(changes.items)])
         else:
             for each in changes:
                 size += len(each.key) + len(each.previous or b"")

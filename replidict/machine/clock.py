@@ -12,6 +12,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator
 
+from replidict.runtime.long_work import free
+
 LATEST = 2**62
 """The clock's maximum value, in milliseconds. Deadlines are capped at this value."""
 
@@ -60,7 +62,8 @@ class Deadlines:
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
             heap = list(self.entries.values())
             heapq.heapify(heap)
-            self._heap = heap
+            self._heap, stale = heap, self._heap
+            free(stale)
         heap = self._heap
         while heap and self.entries.get(heap[0][1]) is not heap[0]:
             heapq.heappop(heap)

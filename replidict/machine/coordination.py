@@ -19,8 +19,8 @@ from __future__ import annotations
 
 import heapq
 import sys
-from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
+from itertools import filterfalse, islice
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -31,6 +31,7 @@ from replidict.machine.leases import LeaseTable
 from replidict.machine.locks import LockTable, Ticket
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import QueueTable
+from replidict.runtime.long_work import paced
 
 PIECE = 1000
 """How much one log entry ends (rule 3). Every node must use the same number, so changing it needs a new feature
@@ -219,6 +220,16 @@ class CoordinationState:
                 if position in jobs:
                     self.queues.forget(position)
 
+    def forget_all_keys(self) -> None:
+        """Call `forget_cleared` for all keys."""
+        expiring, jobs = self.leases.expiring, self.queues.jobs
+        positions: Collection[int]
+        if max(len(expiring), len(jobs)) <= self.limit:
+            positions = expiring.keys() | jobs.keys()
+        else:  # a large set takes long to build
+            positions = [*paced(expiring), *filterfalse(expiring.__contains__, paced(jobs))]
+        self.forget_cleared(paced(positions), len(positions))
+
     def forget_cleared(self, positions: Iterable[int], count: int) -> None:
         """Like `forget_keys`, for `count` keys that were cleared (rule 6)."""
         if count <= self.limit:
@@ -229,8 +240,8 @@ class CoordinationState:
             self.dirty.clear()
             self.queues.dirty_jobs.clear()
             cleared = list(positions)
-            expiring, jobs = self.leases.orphan(cleared), self.queues.orphan(cleared)
-            self._orphans += {*expiring, *jobs} if expiring and jobs else expiring + jobs
+            expiring, jobs = self.leases.orphan(paced(cleared)), self.queues.orphan(paced(cleared))
+            self._orphans += {*paced(expiring), *paced(jobs)} if expiring and jobs else expiring + jobs
             self._orphans.sort()
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -239,7 +250,7 @@ class CoordinationState:
     def changed_rows(self) -> dict[str, bytes | None]:
         """The rows that have changed, by name, with None for each removed row."""
         rows = self.changed_earlier | self.queues.changed_jobs()
-        for name in self.dirty:
+        for name in paced(self.dirty):
             rows[name] = self._row(name)
         return rows
 

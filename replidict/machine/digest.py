@@ -24,6 +24,7 @@ from zlib import crc32
 import msgspec
 
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
+from replidict.runtime.long_work import free, paced
 
 GATHER_ROWS = 2_000
 GATHER_BYTES = 16 * 1024 * 1024
@@ -110,7 +111,7 @@ class StateDigest:
         self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
         if changes.system_rows:
-            for name in changes.system_rows:
+            for name in paced(changes.system_rows):
                 if name not in self._system_rows_before:
                     self._system_rows_before[name] = system_rows.get(name)
             self._system_rows_after.update(changes.system_rows)
@@ -129,7 +130,8 @@ class StateDigest:
         """Subtract the hashes of up to `count` removed items."""
         items = self._deleted[-count:]
         del self._deleted[-count:]
-        self._keys -= sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
+        self._keys -= sum(row_hash(item.position, item.key, item.value, item.revision) for item in paced(items))
+        free(items)
 
     def _settle_keys(self, count: int) -> None:
         """Hash the first `count` changes to keys. The limit keeps a large backlog from blocking writes."""
@@ -137,17 +139,18 @@ class StateDigest:
         del self._changes[:count]
         last = {change.position: change for change in changes}
         first = {change.position: change for change in reversed(changes)}
-        for at, new in last.items():
+        for at, new in paced(last.items()):
             if new.value is not None:
                 self._keys += row_hash(at, new.key, new.value, new.revision)
-        for at, old in first.items():
+        for at, old in paced(first.items()):
             if old.previous is not None:
                 self._keys -= row_hash(at, old.key, old.previous, old.previous_revision)
         self._keys &= _MASK
 
     def _settle_system_rows(self) -> None:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):
-            self._others += sign * sum([system_row_hash(name, data) for name, data in rows.items() if data is not None])
+            hashes = [system_row_hash(name, data) for name, data in paced(rows.items()) if data is not None]
+            self._others += sign * sum(hashes)
         self._system_rows_before, self._system_rows_after = {}, {}
 
     def settle(self) -> int:

@@ -34,6 +34,7 @@ from replidict.machine.decoding import (
     read_scalar,
     unpacker,
 )
+from replidict.runtime.long_work import paced
 
 _pack: Final = Encoder().encode
 
@@ -92,10 +93,10 @@ def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
     """Return the canonical forms of many encoded keys. If all are str, this is faster than `canonical_key` for each."""
     listed = list(keys)
     try:
-        found = list(map(_flat, listed))
+        found = list(map(_flat, paced(listed)))
     except (_Nested, RecursionError, *MALFORMED):
         found = [None]
-    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, listed))
+    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced(listed)))
 
 
 _TEXT: Final = frozenset({str})

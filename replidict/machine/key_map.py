@@ -34,6 +34,7 @@ from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED,
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
+from replidict.runtime.long_work import free, paced
 
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
@@ -409,11 +410,14 @@ class KeyMap:
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
         """Replace the map with another one. Each `FrozenView` keeps the old map, which does not change any more."""
         shown = self.readable is self.items
+        # Readers may still use the old map, so it can't be emptied. This list keeps its items from being freed at once.
+        old = [*self.items.values()]
         self._views = FrozenViews()
         self.items = items
         if shown:
             self.readable = items
         self.key_index = None
+        free(old)
 
     def take_events(self) -> list[Sequence[KeyChange]]:
         """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
@@ -465,7 +469,7 @@ class KeyMap:
         return Item(encoded, value, self.revision, position)
 
     def make_items(
-        self, keys: Iterable[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
+        self, keys: list[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
     ) -> dict[Hashable, Item | None]:
         """Make the items for many keys, like `make_item` but without a function call per key."""
         made: dict[Hashable, Item | None] = {}
@@ -473,7 +477,7 @@ class KeyMap:
         expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
         held = self.coordination.queues.held
         changes = []
-        for key, (encoded, value), revision in zip(keys, pairs, revisions):  # noqa: B905 -- `revisions` may be infinite
+        for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
                 at, previous, written = position, None, 0
@@ -507,10 +511,11 @@ class KeyMap:
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
         removed = self._pop_all(dict.fromkeys(keys))
-        self.coordination.forget_keys(item.position for item in removed)
+        self.coordination.forget_keys(item.position for item in paced(removed))
         revision = self.revision
         changes = [
-            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
+            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision)
+            for item in paced(removed)
         ]
         self._changes.rows += changes
         self._events += changes
@@ -522,8 +527,8 @@ class KeyMap:
         if len(pending) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
         at_rest = self._overlay(pending)
-        removed = [*map(self.items.pop, pending)]
-        self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
+        removed = [*map(self.items.pop, paced(pending))]
+        self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
         self.readable = at_rest
         return removed
 
@@ -538,7 +543,7 @@ class KeyMap:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
         keys = KeyRange(prefix)
         few = self.few_in(keys)
-        found: list[Hashable] = [*(keys.among(self.items) if few is None else few)]
+        found: list[Hashable] = [*(keys.among(paced(self.items)) if few is None else few)]
         if found:
             self.clear_keys(_Under(prefix, found), prefix)
         return len(found)
@@ -546,7 +551,7 @@ class KeyMap:
     def clear_keys(self, keys: Mapping[Hashable, None], prefix: str) -> None:
         """Like `remove_all`, but with as little work per key as possible. All keys must begin with `prefix`."""
         removed = self._pop_all(keys)
-        self.coordination.forget_cleared(map(attrgetter("position"), removed), len(removed))
+        self.coordination.forget_cleared(map(attrgetter("position"), paced(removed)), len(removed))
         self._changes.deleted += removed
         self._add_removal_events(removed, prefix)
 
@@ -583,7 +588,7 @@ class KeyMap:
             self.items.update(pending)  # type: ignore[arg-type]  # no value is None
             self.readable = at_rest
             return
-        for key, item in pending.items():
+        for key, item in paced(pending.items()):
             present = self.items.get(key)
             _put_in(self.items, key, item)
             changed = item or present
@@ -595,7 +600,7 @@ class KeyMap:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
         if self._views:
-            for key, item in pending.items():
+            for key, item in paced(pending.items()):
                 self._views.keep(key, self.items.get(key), item)
         at_rest = self.items if type(self.readable) is Hiding else self.readable  # a `StandIn` stays in place
         if at_rest is self.items:

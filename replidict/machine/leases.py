@@ -18,6 +18,7 @@ import msgspec
 
 from replidict.errors import LeaseLost
 from replidict.machine.clock import ClusterClock
+from replidict.runtime.long_work import paced
 
 
 class LeaseRecord(msgspec.Struct):
@@ -139,10 +140,10 @@ class LeaseTable:
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
         found = list(filter(self.expiring.__contains__, positions))
-        for position, expiring in zip(found, map(self.expiring.pop, found), strict=True):
+        for position, expiring in zip(paced(found), map(self.expiring.pop, found), strict=True):
             if expiring.lease is not None:
                 del self.open[expiring.lease].keys[position]
-        self._clock.keys.remove_all(found)
+        self._clock.keys.remove_all(paced(found))
         return found
 
     def deadline(self, position: int) -> int | None:

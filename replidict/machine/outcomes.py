@@ -11,6 +11,7 @@ import msgspec
 from typing_extensions import override
 
 from replidict.machine import commands as cmd
+from replidict.runtime.long_work import paced
 
 # -- command outcomes -------------------------------------------------------------------------------------------------
 #
@@ -188,7 +189,8 @@ class Changes(msgspec.Struct):
     @property
     def removed(self) -> list[int]:
         """The positions of all removed rows, not counting those that a `clear` removed."""
-        return [row.position for row in self.rows if row.value is None] + [item.position for item in self.deleted]
+        positions = [row.position for row in paced(self.rows) if row.value is None]
+        return positions + [item.position for item in paced(self.deleted)]
 
     def absorb(self, later: Changes) -> None:
         """Add the changes that later entries have made."""

@@ -13,6 +13,7 @@ from replidict.machine.equality import canonical_key
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.machine.queues import DIGITS, JobRecord, OtherEntries, Series, key_of, number_in
+from replidict.runtime.long_work import paced
 
 OF_SERIES = frozenset(
     {cmd.Append, cmd.PutJob, cmd.PutUniqueJob, cmd.TakeJob, cmd.TakeLimitedJob, cmd.StartJob, cmd.FinishJob}
@@ -33,7 +34,7 @@ def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
 
 def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
     """Add new keys to the streams and queues that they belong to."""
-    for row in rows:
+    for row in paced(rows):
         if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
             key = canonical_key(row.key)
             item = keys.items.get(key)

@@ -35,6 +35,7 @@ from replidict.errors import LeaseLost
 from replidict.machine import commands as cmd
 from replidict.machine.clock import ClusterClock
 from replidict.machine.outcomes import Item
+from replidict.runtime.long_work import paced
 
 DIGITS = 16
 """How many digits an entry's number has in its key. Leading zeros make the keys sort in numerical order."""
@@ -468,7 +469,7 @@ class QueueTable:
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
                 found.append(position)
-        self._clock.jobs.remove_all(found)
+        self._clock.jobs.remove_all(paced(found))
         for prefix in prefixes:
             self._prune(prefix)
         return found
@@ -635,7 +636,7 @@ class QueueTable:
     def changed_jobs(self) -> dict[str, bytes | None]:
         """Return the rows of `dirty_jobs`, by name, with None for each job that was removed or needs no row."""
         rows: dict[str, bytes | None] = {}
-        for at in self.dirty_jobs:
+        for at in paced(self.dirty_jobs):
             job = self.jobs.get(at)
             rows[f"job:{at}"] = job.row() if job is not None and self._needs_row(job, at) else None
         return rows

@@ -44,6 +44,7 @@ from replidict.machine.outcomes import (
 )
 from replidict.machine.queues import OtherEntries
 from replidict.machine.transactions import incremented, transact, transact_under
+from replidict.runtime.long_work import paced
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
@@ -138,7 +139,7 @@ class StateMachine(KeyMap):
             coordination.changed_earlier.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.system_rows)
-        for name, data in taken.system_rows.items():
+        for name, data in paced(taken.system_rows.items()):
             if data is None:
                 self.system_rows.pop(name, None)
             else:
@@ -266,7 +267,7 @@ class StateMachine(KeyMap):
             results = self._perform_with_overdue(operations)
         else:
             together = self._put_all(operations) if len(operations) > 1 else None
-            results = together or [*map(self._perform, operations)]
+            results = together or [*map(self._perform, paced(operations))]
         if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
         if batch.session not in self.sessions:  # the batch has closed it
@@ -287,7 +288,7 @@ class StateMachine(KeyMap):
         """Perform operations while keys may be overdue. Those that an operation names expire first."""
         coordination, results = self.coordination, []
         expiring = len(coordination.leases.expiring)
-        for operation in operations:
+        for operation in paced(operations):
             try:
                 keys = canonical_keys(operation.named_keys())
             except Malformed:
@@ -367,8 +368,7 @@ class StateMachine(KeyMap):
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
-            positions = self.coordination.leases.expiring.keys() | self.coordination.queues.jobs.keys()
-            self.coordination.forget_cleared(positions, len(positions))
+            self.coordination.forget_all_keys()
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
         return count
@@ -478,7 +478,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.Expire: StateMachine._expire,
     cmd.CloseSession: lambda self, op: self._close_session(op.session),
     cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms),
-    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, op.leases)),
+    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),
     cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
     cmd.Acquire: lambda self, op: self.coordination.acquire(op),
     cmd.ReleaseLock: lambda self, op: self.coordination.locks.release(op.name, op.request),

@@ -21,6 +21,7 @@ from replidict.machine.key_map import KeyMap
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.queue_operations import EntryWrite, add_entries, adds_key, check_entries
+from replidict.runtime.long_work import paced
 
 # -- arithmetic -------------------------------------------------------------------------------------------------------
 #
@@ -120,11 +121,11 @@ def summary(items: Collection[Item]) -> tuple[int, int]:
 def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> list[tuple[int, int]]:
     """Return the `summary` of each range, with only one pass over the keys."""
     if len(ranges) == 1:
-        return [summary([items[key] for key in each.among(items)]) for each in ranges]
+        return [summary([items[key] for key in paced(each.among(paced(items)))]) for each in ranges]
     # The keys are not sorted, because that would hold the GIL for too long.
     edges = sorted({edge for each in ranges for edge in each.bounds() if edge is not None})
     between: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
-    for key, item in items.items():
+    for key, item in paced(items.items()):
         if type(key) is str:
             between[bisect_right(edges, key)].append(item)
     found = []
@@ -169,7 +170,7 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
             keys.remove_all(found)
         return keys.revision
     queues, entries, finished = keys.coordination.queues, list[EntryWrite](), set[int]()
-    for write in op.writes:
+    for write in paced(op.writes):
         if type(write) is cmd.FinishJob:
             job = keys.items.get(canonical_key(write.key))
             queues.check_has(write.request, None if job is None else job.position)
@@ -184,14 +185,14 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     if not steps and not any(adds_key(keys, write) for write in entries):
         return keys.revision
     leases = keys.coordination.leases
-    for step in steps:
+    for step in paced(steps):
         if step.expiring is not None and step.expiring.lease is not None:
             leases.check_open(step.expiring.lease)
     keys.revision += 1
     for position in finished:
         queues.forget(position, finished=True)
     pending: dict[Hashable, Item | None] = {}
-    for key, encoded, value, expiring, keeps in steps:
+    for key, encoded, value, expiring, keeps in paced(steps):
         present = pending[key] if key in pending else keys.items.get(key)
         if present is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order

@@ -366,6 +366,11 @@ class RaftNode(DictCopy, EngineListener):
             feed()
 
     @override
+    def keep_alive(self) -> None:
+        if self.failure is None and self.read_only is None:
+            self.engine.keep_alive()
+
+    @override
     def has_new_calls(self) -> bool:
         """A member also takes part in the writes and reads of the other members."""
         before, self._calls_seen = self._calls_seen, self.machine.revision + self.engine.read_index.served

@@ -61,7 +61,7 @@ class Elections:
         self._heard_leader_at = state.clock() if self._has_others() else -inf
         self._led_at: float | None = None
         self._abstain_until = -inf
-        self._hurried_until = -inf
+        self._hurried_until = self._busy_at = -inf
         self._deadline = state.clock()
         if self._has_others():
             self._restart_timer()
@@ -125,6 +125,12 @@ class Elections:
         self._hurried_until = -inf
         self._deadline = now + state.options.election_timeout * (1 + state.rng.random())
 
+    def on_busy(self) -> None:
+        """Start the timeouts over, because this node is in the middle of long work, and reads no messages."""
+        self._busy_at = self._state.clock()
+        if self._state.leader is not None:
+            self._restart_timer()
+
     def leader_died(self) -> None:
         """Handle a crash of the leader: grant votes from now on, and stand for election soon (rule 5)."""
         state = self._state
@@ -154,7 +160,7 @@ class Elections:
             self._led_at = now
             since = now - state.options.election_timeout
             heard = {peer.address for peer in state.peers.values() if peer.heard_at > since}
-            if not state.members.is_majority({state.address} | heard):
+            if self._busy_at <= since and not state.members.is_majority({state.address} | heard):
                 if self._pause() is None:  # otherwise, `_become` logs the true cause
                     text = "%s: no majority answers: no longer the leader of term %d"
                     logger.warning(text, state.own_address, state.term)

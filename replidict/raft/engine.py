@@ -41,6 +41,7 @@ from replidict.raft.elections import Elections, LeaderDeath, Superseded
 from replidict.raft.failure_tolerance import FailureTolerance
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
+from replidict.raft.keep_alive import KeepAlive
 from replidict.raft.links import Links
 from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
@@ -101,6 +102,7 @@ class Engine(SyncObj):
         self.outbox = outbox = Outbox(state, self.transport)
         self.replicated_log = log = ReplicatedLog(state, self.transport)
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
+        self.keep_alive = KeepAlive(state, outbox, self.elections)
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
         self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart_from_snapshot, background)
         self.digest_comparison = DigestComparison(state, machine.digest, machine.digest_is_slow)

@@ -19,6 +19,7 @@ from replidict.autopilot_state import AutopilotState
 from replidict.machine import commands as cmd
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.peer_messages import Acknowledged, Entry
+from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
 
 # -- records ----------------------------------------------------------------------------------------------------------
@@ -278,7 +279,7 @@ def put_metadata(db: sqlite3.Connection, metadata: Mapping[str, object]) -> None
 
 def put_system_rows(db: sqlite3.Connection, rows: Mapping[str, bytes]) -> None:
     """Write these rows to the table `kept`, each under its name."""
-    put(db, *PUT_SYSTEM_ROWS, [(name, data, named_row_crc(name, data)) for name, data in rows.items()])
+    put(db, *PUT_SYSTEM_ROWS, [(name, data, named_row_crc(name, data)) for name, data in paced(rows.items())])
 
 
 PUT_LOG = ("INSERT INTO log(idx, term, command, committed, crc) VALUES", "")
@@ -488,6 +489,8 @@ def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tup
         taken = rows[start : start + count]
         connection.execute(_statement(head, tail, len(taken[0]), count), list(chain.from_iterable(taken)))
         start += count
+        if count == _MANY:
+            keep_alive()
 
 
 @cache

@@ -16,6 +16,7 @@ from replidict.errors import EncodingError
 from replidict.machine.codec import encode_large
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import LoadedState
+from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.storage import schema
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.schema import Damage, FileFormat, checked, named_row_crc, put, session_crc, state_crc
@@ -48,6 +49,10 @@ ROW_PAGES = 3
 
 DELETE_AT_ONCE = 5_000
 """One transaction deletes at most this many rows. If a step removes more, it leaves them over (rule 3)."""
+
+BESIDE_LEFTOVER = 4
+"""While more rows are left over than a step removes, it may delete this many times `DELETE_AT_ONCE`. Adding to the
+record means writing all of it again, and a `clear` of keys with a ttl is followed by hundreds of such steps."""
 
 
 class Edits(msgspec.Struct, array_like=True):
@@ -223,6 +228,7 @@ class StateTable:
             _, changes = self._gathered.popleft()
             self._rows -= _row_count(changes)
             self.bytes_behind -= changes.bytes
+            free(changes.deleted)
         self._taken = 0
         self._update_due()
 
@@ -273,24 +279,28 @@ class StateTable:
     def _write(self, changes: Changes) -> None:
         db = self._db
         if changes.cleared:
+            keep_alive()
             db.execute("DELETE FROM state")
-        last, removed = {row.position: row for row in changes.rows}, changes.removed
+            keep_alive()
+        last, removed = {row.position: row for row in paced(changes.rows)}, changes.removed
         removed.sort()
-        for position in last.keys() & removed:
+        for position in last.keys() & paced(removed):
             del last[position]
         puts: list[StateRow] = [
             # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
             (at, bytearray(row.key), bytearray(value), row.revision, state_crc(at, row.key, value, row.revision))
-            for at, row in last.items()
+            for at, row in paced(last.items())
             if (value := row.value) is not None
         ]
         if self._large.waiting or self._large.referring:
-            puts = self._large.follow(changes, chain(last, removed), puts)
+            puts = self._large.follow(changes, chain(last, paced(removed)), puts)
         if changes.system_rows:
             self._format.upgrade_to(2)
         names = [name for name, data in changes.system_rows.items() if data is None]
         edits, self._large.released = Edits(removed, [], names, self._large.released), []
-        rows = min(len(edits), DELETE_AT_ONCE) + len(puts)
+        leftover = self.leftover
+        at_once = DELETE_AT_ONCE * (1 if len(leftover) < len(edits) else BESIDE_LEFTOVER)
+        rows = min(len(edits), at_once) + len(puts)
         may_record = rows > PIECE_ROWS and self._format.level >= 3
         too_full = may_record and not self.fits(rows * ROW_PAGES)
         if too_full:
@@ -299,10 +309,9 @@ class StateTable:
             # A row without a value refers to a large one, and must change in the same transaction as that reference.
             self.unfinished = Edits(rewritten=sorted(row for row in puts if row[0] <= end and row[2]))
             puts = [row for row in puts if row[0] > end or not row[2]]
-        leftover = self.leftover
         if reused := self._recorded_names.intersection(changes.system_rows):
-            leftover.names = [name for name in leftover.names if name not in reused]
-        if postponed := too_full or (may_record and len(edits) > DELETE_AT_ONCE):
+            leftover.names = [name for name in paced(leftover.names) if name not in reused]
+        if postponed := too_full or (may_record and len(edits) > at_once):
             self.leftover = Edits(
                 sorted(leftover.removed + removed), [], sorted(leftover.names + names), leftover.values + edits.values
             )
@@ -318,9 +327,11 @@ class StateTable:
 
     def record_edits(self, *, compress: bool = True) -> None:
         """Store `unfinished` and `leftover` in the metadata `unfinished`, or delete that row if both are empty."""
-        self._recorded_names = set(self.leftover.names)
+        self._recorded_names = set(paced(self.leftover.names))
         if edits := msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten):
+            keep_alive()
             data = zlib.compress(encode_large(edits), zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION)
+            keep_alive()
             self._db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
         else:
             self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")

@@ -1,0 +1,48 @@
+"""Lets a node show that it is alive while its thread works through very many keys, leases or rows.
+
+Some log entries take seconds to apply or to store, such as a `clear` of millions of keys. They can't be split, because
+readers must see them as one change. So every loop whose length depends on the size of the dict or of a command is
+`paced`: between two pieces, it calls the function that its thread has set with `on_long_work`.
+
+The work can't tell whether there is such a function, so the state machine stays deterministic. A thread that hangs
+calls nothing, so a leader with a dead disk is still replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextvars import ContextVar
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+PIECE = 2000
+"""How many elements are handled between two calls. The slowest loops take about 20 ms for that."""
+
+on_long_work: ContextVar[Callable[[], None]] = ContextVar("replidict.on_long_work", default=lambda: None)
+"""The function that long work calls in this thread. It must use neither the state machine nor the disk."""
+
+Element = TypeVar("Element")
+
+
+def keep_alive() -> None:
+    """Report that this thread is making progress with long work."""
+    on_long_work.get()()
+
+
+def paced(elements: Collection[Element]) -> Iterable[Element]:
+    """Iterate over a collection, and call `keep_alive` before each piece. A small one is returned as it is."""
+    return elements if len(elements) <= PIECE else chain.from_iterable(_pieces(iter(elements)))
+
+
+def _pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
+    while piece := [*islice(elements, PIECE)]:
+        keep_alive()
+        yield piece
+
+
+def free(elements: list[Any]) -> None:
+    """Empty a list piece by piece. Freeing a million objects takes as long as a loop over them."""
+    while len(elements) > PIECE:
+        keep_alive()
+        del elements[-PIECE:]
+    elements.clear()

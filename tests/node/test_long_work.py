@@ -1,0 +1,63 @@
+"""However large an entry's effect is, the node's thread keeps showing that it is alive."""
+
+import sys
+
+import pytest
+
+from replidict.node.raft_node import RaftNode
+from replidict.runtime import long_work
+from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
+
+COUNT = 2000
+
+
+def with_ttl(d):
+    with d.transaction() as t:
+        for number in range(COUNT):
+            t.set(f"key/{number}", number, ttl=600)
+
+
+def with_leases(d):
+    leases = [copy_of(d).leases.ask(600)[0] for _ in range(COUNT)]
+    wait_until(lambda: all(each.granted for each in leases), "all are granted")
+
+
+def renew(d):
+    leases = copy_of(d).leases
+    before = d.status().applied_index
+    copy_of(d).call_and_wait(lambda: leases.elapse(300))
+    wait_until(lambda: d.status().applied_index > before, "they are renewed")
+
+
+@pytest.mark.parametrize(
+    ("prepare", "act"),
+    [(with_ttl, lambda d: d.clear()), (with_ttl, lambda d: d.sub("key/").clear()), (with_leases, renew)],
+    ids=["clear", "clear a sub-dict", "renew"],
+)
+def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
+    """Counts the lines that run between two signs of life, until the entry is in the tables and in the digest. A few
+    cheap passes over all elements are fine, but the real work takes dozens of lines for each."""
+    node, silences = copy_of(d), [0]
+    prepare(d)
+    node.call_and_wait(lambda: (node.store.flush(), node.machine.digest()))
+
+    def count(frame, event, argument):
+        silences[-1] += event == "line"
+        return count
+
+    def step(self, step=RaftNode.step):
+        silences.append(0)
+        step(self)
+
+    monkeypatch.setattr(long_work, "PIECE", 20)
+    monkeypatch.setattr(node.machine.coordination, "limit", 20)
+    monkeypatch.setattr(RaftNode, "step", step)
+    monkeypatch.setattr(node.engine, "keep_alive", lambda: silences.append(0))
+    node.call_and_wait(lambda: sys.settrace(count))
+    try:
+        act(d)
+        node.call_and_wait(lambda: (node.store.write_changes(), node.machine.digest()))
+    finally:
+        node.call_and_wait(lambda: sys.settrace(None))
+    assert max(silences) < 4 * COUNT < sum(silences)

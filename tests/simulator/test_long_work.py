@@ -1,0 +1,51 @@
+"""An entry that takes seconds to apply and to store causes no election."""
+
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+
+from replidict.copy.proposals import Write
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode, encode_key
+from replidict.options import Options
+from replidict.runtime import long_work
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, until
+
+pytestmark = pytest.mark.simulated
+
+KEYS, PIECE, SECONDS_PER_PIECE = 100, 5, 0.05
+
+
+def write(cluster, machine, operation):
+    machine.node.proposals.submit(made := Write(operation, 100, lambda: None))
+    until(cluster, lambda: made.answered, "a write", 60)
+
+
+def elections_during_a_slow_clear(monkeypatch, shows_life):
+    def after_piece(machine):
+        machine.lag += SECONDS_PER_PIECE
+        if shows_life:
+            machine.node.keep_alive()
+
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        first = a_leader(cluster)
+        write(cluster, first, cmd.Update([(encode_key(f"key/{n}"), encode(f"value {n}")) for n in range(KEYS)]))
+        term, began = first.node.engine.state.term, cluster.loop.now
+        monkeypatch.setattr(long_work, "PIECE", PIECE)
+        for machine in cluster.machines.values():
+            machine.before_step = lambda node, m=machine: long_work.on_long_work.set(partial(after_piece, m))
+        write(cluster, first, cmd.DeletePrefix("key/"))
+        write(cluster, first, cmd.Put(encode_key("after"), encode("value")))
+        assert cluster.loop.now - began > 4 * cluster.options.election_timeout
+        cluster.loop.run_until(cluster.loop.now + 20)
+        return a_leader(cluster).node.engine.state.term - term
+
+
+@pytest.mark.parametrize("shows_life", [True, False])
+def test_busy_members_keep_their_leader(monkeypatch, shows_life):
+    """The leader is busy first, and then the followers. Without their signs of life, the same work costs a term."""
+    elections = copy_context().run(elections_during_a_slow_clear, monkeypatch, shows_life)
+    assert (elections == 0) == shows_life
