@@ -86,7 +86,7 @@ def _known_content(value: Any, data: Any) -> Hashable:
     fields = list(_fields(value, data)) if type(data) in NESTED else []
     kind: Any = type(without_root(value))
     if not fields and field_names(kind) is None:
-        return str(data)
+        return str(int(data) if type(data) is float and data.is_integer() else data)  # JSON may have 1 for 1.0
     return kind, frozenset(
         (name, _known_content(part, stored))
         for name, part, stored, default in fields

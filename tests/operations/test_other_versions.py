@@ -145,6 +145,10 @@ class Logout(Login, tag="logout"):
     pass
 
 
+class Reading(msgspec.Struct):
+    value: float
+
+
 class Stop(msgspec.Struct, tag="stop"):
     pass
 
@@ -178,6 +182,7 @@ IN, OUT = event("login", color="red"), event("logout", color="blue")
         (list[Login | Logout], [IN], [Logout("a"), Login("a")], [event("logout"), IN]),
         (tuple[Login | Logout, ...], (IN, OUT), (Logout("a"), Login("a")), (OUT, IN)),
         (list[Login], [event("login")], [Login("b")], [event("login", "b")]),
+        (list[Reading], [{"value": 1, "z": 3}], [Reading(2), Reading(1)], [{"value": 2}, {"value": 1, "z": 3}]),
         (list[Stop], [{"type": "stop", "z": 3}], [Stop(), Stop()], [{"type": "stop", "z": 3}, {"type": "stop"}]),
         (frozenset[Login | Logout], [event("logout")], frozenset({Login("a")}), [event("login")]),
         (frozenset[Login | Logout], [IN, OUT], frozenset(), frozenset()),
