@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 from replidict.protocol.peer_messages import Acknowledged, LinksAre
-from replidict.raft.outbox import TransportInterface
 from replidict.raft.state import Peer, RaftState
 from replidict.runtime.logging_thread import Logger
 
@@ -27,8 +26,8 @@ logger = Logger(__name__)
 class Addresses:
     """Learns where the members are. `RaftState.address_of` and `RaftState.shown` give the result."""
 
-    def __init__(self, state: RaftState, network: TransportInterface) -> None:
-        self._state, self._network = state, network
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
 
     def name_of(self, node_id: str, address: str) -> str | None:
         """Return the name of the node with this id at this address, or None if it can't be a member (rule 1). If the id
@@ -51,18 +50,15 @@ class Addresses:
         """Call the member with this id at this address from now on, unless it is connected."""
         state = self._state
         peer = state.peers.get(state.configurations.name_of(node_id) or "")
-        if peer is not None and not peer.connected and self._record(peer, node_id, address):
-            self._network.dropNode(peer.node)
-            self._network.addNode(peer.node)
+        if peer is not None and not peer.connected:
+            self._record(peer, node_id, address)
 
-    def _record(self, peer: Peer, node_id: str, address: str) -> bool:
-        """Returns whether the address has changed."""
+    def _record(self, peer: Peer, node_id: str, address: str) -> None:
         state, before = self._state, self._state.address_of(peer.address)
         if state.shown().get(peer.address) != address:
             state.store.set_address(node_id, address)
         if before != address:
             logger.info("%s: the member that was at %s is at %s now", state.own_address, before, address)
-        return before != address
 
     def on_report(self, report: LinksAre) -> None:
         """Learn from a peer where the other members are, and what they have acknowledged."""

@@ -113,7 +113,7 @@ class Engine(SyncObj):
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, listener.gil_wait)
-        self.addresses = Addresses(state, self.transport)
+        self.addresses = Addresses(state)
         self.links = Links(state, outbox)
         self.failure_tolerance = FailureTolerance(state, self.links)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
@@ -169,8 +169,8 @@ class Engine(SyncObj):
         self.needs_full_step = False
         self.outbox.retry_answers()
         self.transport.tick(self.clock())
-        self.addresses.tick()
         self.elections.tick()
+        self.addresses.tick()
         self.snapshots.tick()
         self.outbox.take_lost()
         self.duplicates.tick()

@@ -76,6 +76,12 @@ class Pair:
         """Whether this side has the greater address."""
         return self._me > self.address
 
+    def is_at(self, address: str) -> None:
+        """Call the peer at this address from now on."""
+        if address != self.address:
+            self.address, self.targets, self.lookup, self.due = address, [], None, -inf
+            self._logged.clear()
+
     def should_call(self, now: float) -> bool:
         """Whether this side should connect now (rule 1)."""
         if self.live is not None or self.calling is not None or self.coming is not None or self.address == self._me:
@@ -89,7 +95,7 @@ class Pair:
 
     def opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
-        self.address, self.lookup = address, None
+        self.is_at(address)
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
         self.targets, self._pause = [], PAUSE_FIRST
         self._logged.clear()

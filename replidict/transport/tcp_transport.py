@@ -300,6 +300,8 @@ class TcpTransport(Transport):
         for connection in list(self._connections.values()):
             self._check_timeouts(connection, now)
         for peer in list(self._peers.values()):
+            if peer.live is None and peer.calling is None:
+                peer.is_at(self._engine.address_of(peer.node.id))
             if peer.should_call(now) and not self._dialing.call(peer, now):
                 self._wake = min(self._wake, peer.due)
         self._log_throttle.tick(now)
