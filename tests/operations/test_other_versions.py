@@ -182,7 +182,7 @@ IN, OUT = event("login", color="red"), event("logout", color="blue")
         (list[Login | Logout], [IN], [Logout("a"), Login("a")], [event("logout"), IN]),
         (tuple[Login | Logout, ...], (IN, OUT), (Logout("a"), Login("a")), (OUT, IN)),
         (list[Login], [event("login")], [Login("b")], [event("login", "b")]),
-        (list[Reading], [{"value": 1, "z": 3}], [Reading(2), Reading(1)], [{"value": 2}, {"value": 1, "z": 3}]),
+        (list[Reading], [{"value": 1, "z": 3}], [Reading(2.0), Reading(1.0)], [{"value": 2}, {"value": 1, "z": 3}]),
         (list[Stop], [{"type": "stop", "z": 3}], [Stop(), Stop()], [{"type": "stop", "z": 3}, {"type": "stop"}]),
         (frozenset[Login | Logout], [event("logout")], frozenset({Login("a")}), [event("login")]),
         (frozenset[Login | Logout], [IN, OUT], frozenset(), frozenset()),
