@@ -320,7 +320,7 @@ def _hand_over(d: ReplicatedDict[Any, Any]) -> list[tuple[int, str]]:
     """Transfer leadership if this node has it. Returns the lines to log, with their levels. They are logged after the
     node is closed, because logging may block."""
     status = d.status()
-    if not (status.is_leader and status.peers):
+    if not (status.is_leader and status.peers) or status.standbys:  # `close` then moves leadership along with the vote
         return []
     try:
         d.transfer_leadership(timeout=HAND_OVER_SECONDS)

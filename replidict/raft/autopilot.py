@@ -192,6 +192,10 @@ class _Callback:
     """What the newcomer is told until a call reaches it."""
 
 
+def _knows_closing(peer: Peer) -> bool:
+    return peer.release is None or peer.release.level >= CLOSING_LEVEL
+
+
 class Autopilot:
     """Observes the members on every node, and makes the automatic changes on the leader."""
 
@@ -239,8 +243,8 @@ class Autopilot:
         }
         self._note_commit_index(now)
         if self._observe(now) and state.is_leader:
-            if self.closing and self._has_heir():
-                self._hand_over(2 * state.options.election_timeout)
+            if self.closing and (heirs := self._heirs()):
+                self._hand_over(heirs, 2 * state.options.election_timeout)
             seen = self._observations()
             self._carry_out(decide(state.members, seen, state.options, state.address, self._wall_clock()))
 
@@ -310,10 +314,10 @@ class Autopilot:
             )  # fmt: skip
         return seen
 
-    def _hand_over(self, pause: float) -> None:
+    def _hand_over(self, heirs: frozenset[str], pause: float) -> None:
         """Leader: begin a transfer, unless one began less than `pause` seconds ago. Each attempt holds up writes."""
         now = self._state.clock()
-        if self._transfer.target is None and now >= self._transfer_at + pause and self._transfer.begin():
+        if self._transfer.target is None and now >= self._transfer_at + pause and self._transfer.begin_among(heirs):
             self._transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
@@ -322,7 +326,7 @@ class Autopilot:
             return False
         wanted, action, address, reason = decision
         if self._state.address not in wanted.voters:
-            self._hand_over(RETRY_AFTER)
+            self._hand_over(wanted.voters, RETRY_AFTER)
             return False
         if action is not None and wanted.autopilot is not None:
             change = MemberChange(self._state.log.last_index + 1, self._wall_clock(), action, address, reason)
@@ -351,18 +355,26 @@ class Autopilot:
         state, members, leader = self._state, self._state.members, self._state.leading_peer
         if state.address not in members.voters | state.committed_members.voters:
             return False
-        if leader is not None and leader.release is not None and leader.release.level < CLOSING_LEVEL:
+        if leader is not None and not _knows_closing(leader):
             return False
-        if members.index > state.commit_index or (state.is_leader and self._has_heir()):
+        if members.index > state.commit_index or (state.is_leader and self._heirs()):
             return True
-        staying = {peer.address for peer in state.peers.values() if not peer.closing and self._is_alive(peer)}
-        return bool(staying & (members.all if len(members.voters) > autopilot.voter_count else members.standbys))
+        return bool(
+            self._staying() & (members.all if len(members.voters) > autopilot.voter_count else members.standbys)
+        )
 
-    def _has_heir(self) -> bool:
-        """Leader: whether a voter that is not closing could take over."""
-        state = self._state
-        voters = (state.peers[address] for address in state.members.voters - {state.address})
-        return any(peer.connected and peer.health.is_well and not peer.closing for peer in voters)
+    def _staying(self) -> frozenset[str]:
+        """Return the peers that are running, and are not closing."""
+        peers = self._state.peers.values()
+        return frozenset(peer.address for peer in peers if not peer.closing and self._is_alive(peer))
+
+    def _heirs(self) -> frozenset[str]:
+        """Leader: return the voters to which this node could hand over before it stops. A leader of the previous
+        release would not move this node's vote, so it is a choice only if there is no standby."""
+        members, peers, staying = self._state.members, self._state.peers, self._staying()
+        voters = (peers[address] for address in staying & members.voters)
+        able = (peer for peer in voters if peer.connected and peer.health.is_well)
+        return frozenset(peer.address for peer in able if _knows_closing(peer) or not staying & members.standbys)
 
     # -- nodes that call ----------------------------------------------------------------------------------------------
 

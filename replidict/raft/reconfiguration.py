@@ -59,8 +59,12 @@ class LeadershipTransfer:
         """Start a transfer to `target`. If `target` is None, choose a connected voter: one that is not closing and
         up to date if possible, and then the one with the highest priority. Returns False if this node is not the
         leader, or if no suitable voter is connected."""
+        voters = self._state.members.voters
+        return self.begin_among(voters if target is None else voters & {target})
+
+    def begin_among(self, wanted: frozenset[str]) -> bool:
+        """Like `begin`, but choose one of these voters."""
         state = self._state
-        wanted = state.members.voters if target is None else state.members.voters & {target}
         able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
         if not state.is_leader or not able:
             return False

@@ -268,6 +268,8 @@ class EngineSite(Site):
                 self.wipe(host)
             if not host.is_running or not self._members.is_member(host.machine) or host.newcomer:
                 return f"{host.address} is not a member: {host.newcomer and host.newcomer.waiting_for}; {latest}"
+            if host.machine.node.engine.autopilot.closing:
+                return f"{host.address} is still closing"
             if host.machine.node.machine.level < 4:
                 return f"{host.address} has feature level {host.machine.node.machine.level}"
         if latest.all != self.hosts.keys() or len(latest.voters) < self.voter_count:

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from replidict.options import Options
+from replidict.version import OLDEST
 from tests.simulator import autopilot_scenarios as scenarios
 from tests.simulator import vote_scenarios
 from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, members, wait
@@ -55,6 +56,19 @@ def test_a_deploy_with_default_options(same_address):
 def test_all_voters_close_at_once():
     with new_cluster(1, 3, OPTIONS) as cluster:
         vote_scenarios.all_voters_close_at_once(cluster)
+
+
+def test_a_closing_leader_does_not_leave_its_vote_to_a_leader_of_the_previous_release():
+    """That leader would not know that the voter is closing."""
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        closing, *others = cluster.machines.values()
+        for machine in others:
+            machine.release = OLDEST
+        _, _, (standby,) = scenarios.start(cluster)
+        scenarios.hand_over(cluster, closing)
+        wait(cluster, 1)
+        vote_scenarios.close(cluster, closing)
+        assert members(cluster).voters == {machine.address for machine in (*others, standby)}
 
 
 def test_any_zone_can_be_lost():
