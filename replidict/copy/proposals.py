@@ -19,7 +19,8 @@ Rules:
    to rise or is refused.
 8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
    result, an empty batch acknowledges it.
-9. A process closes its session when it ends, so that no node keeps its last results.
+9. A process closes its session when it ends, so that no node keeps its last results. If its request for a session
+   was resent and has opened a second one, it closes that one at once.
 """
 
 from __future__ import annotations
@@ -430,11 +431,18 @@ class Proposals:
         if isinstance(outcome, BatchApplied):
             if outcome.session == self._session:
                 self._on_batch(outcome)
-        elif isinstance(outcome, SessionOpened) and outcome.nonce == self._nonce and self._session is None:
-            del self._in_flight[0]
-            self._session, self._sequence = outcome.session, 0
+        elif isinstance(outcome, SessionOpened) and outcome.nonce == self._nonce:
+            self._on_session(outcome.session)
         if self._queue:  # there may be room in the window now
             self.waiting = True
+
+    def _on_session(self, session: int) -> None:
+        if self._session is None:
+            del self._in_flight[0]
+            self._session, self._sequence = session, 0
+        elif self._level.current >= cmd.CloseSession.level:  # rule 9
+            with suppress(ReplidictError):  # raised if the node has stopped
+                self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=True, is_call=False)
 
     def _on_batch(self, outcome: BatchApplied) -> None:
         batch = self._in_flight.get(outcome.sequence)

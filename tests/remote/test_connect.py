@@ -227,6 +227,16 @@ def test_a_closed_dict_leaves_no_session(tmp_path, how):
         assert node_of(node).machine.sessions == {}
 
 
+def test_a_session_that_is_opened_twice(tmp_path, monkeypatch):
+    """Every command arrives twice, as it may after a failover. The spare session is closed."""
+    with single(tmp_path / "n") as (_, address), connect(address) as d:
+        link = link_of(copy_of(d))
+        send = link.send
+        monkeypatch.setattr(link, "send", lambda command: send(command) and send(command))
+        assert [d.increment("n"), d.increment("n")] == [1, 2]
+        assert len(copy_of(d).machine.sessions) == 1
+
+
 @ONLY_POSIX
 def test_a_killed_attached_process_leaves_no_session(tmp_path):
     with served(tmp_path / "n") as node, worker(tmp_path / "n") as other:
