@@ -4,8 +4,8 @@ Rules:
 
 1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command and its descendants
    get SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, they get SIGKILL.
-2. The lock is released only after all of them have ended. Those that got SIGTERM together with the command may take as
-   long as the command may. Others that outlive it get SIGTERM, and SIGKILL a second later.
+2. The lock is released only after all of them have ended. Those that got SIGTERM together with the command may
+   outlive it by `CLEAN_UP_SECONDS`. Whatever is left then gets SIGTERM, and SIGKILL a second later.
 3. Only a daemon, which has a session of its own, may outlive a command that ends normally: one that exits by itself,
    and was not told to stop. A process that was started just before has a second to become a daemon.
 4. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
@@ -55,6 +55,9 @@ SHORTEST_TTL = 0.1
 
 LEFTOVER_SECONDS = 1.0
 """How long processes that outlive the command have before they get the next signal (rules 2 and 3)."""
+
+CLEAN_UP_SECONDS = 30.0
+"""How long processes that got SIGTERM may outlive the command (rule 2). One that ignores it must not keep the lock."""
 
 CONFIRM_SECONDS = 3.0
 """After a wait in vain, how long a majority has to confirm that somebody else holds the lock."""
@@ -229,13 +232,16 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
         raise NotImplementedError
     was_terminated = was_told_to_stop = False
     for_leftovers: Iterator[int] | None = None
+    running_at = clock()
     while True:
         held.check()
         exited = group.poll()
         group.follow_stop(partial(is_held, held))
         renewed = renewed_at(held)
         group.kill_at(renewed + KILL_AT * ttl)
-        if exited is not None and (for_leftovers or not group.is_terminating()):
+        if exited is None:
+            running_at = clock()
+        if exited is not None and (clock() >= running_at + CLEAN_UP_SECONDS or not group.is_terminating()):
             is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
             for_leftovers = for_leftovers or _signals_for_leftovers(is_normal)
             if (due := next(for_leftovers, None)) is None or not group.send_to_all(due, daemons=not is_normal):

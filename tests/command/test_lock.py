@@ -159,6 +159,14 @@ def test_a_step_may_clean_up_after_sigterm(d, start):
     assert (process.wait(60), process.stdout.read()) == (143, "0 set()\n")
 
 
+def test_a_step_that_ignores_sigterm_is_killed_in_the_end(d, monkeypatch):
+    """Otherwise, a job under `timeout` would keep the lock for ever."""
+    monkeypatch.setattr("replidict.command.lock.CLEAN_UP_SECONDS", 0.1)
+    script = f"(trap '' TERM; kill {os.getpid()}; exec sleep 600) & wait"
+    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 143
+    assert not d.locks()
+
+
 def parent_of(pid):
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
