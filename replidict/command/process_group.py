@@ -125,13 +125,14 @@ class ProcessGroup:
 
     @property
     def was_interrupted(self) -> bool:
-        """Whether SIGINT has killed the command."""
-        return self._status == -signal.SIGINT
+        """Whether the command was killed by a SIGINT that was passed on, or that may have come from the terminal. This
+        is known only after `close`."""
+        return self._status == -signal.SIGINT and (self._has_sent_sigint or self._ended_with_terminal)
 
     @property
     def was_interrupted_by_terminal(self) -> bool:
-        """Whether that signal seems to have come from the terminal. This is known only after `close`."""
-        return self.was_interrupted and self._ended_with_terminal and not self._has_sent_sigint
+        """Whether that signal seems to have come from the terminal."""
+        return self.was_interrupted and not self._has_sent_sigint
 
     def poll(self) -> int | None:
         """Return the command's exit status, or None if it has not ended. As in `subprocess`, a negative status is a

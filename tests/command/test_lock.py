@@ -167,6 +167,15 @@ def test_a_step_that_ignores_sigterm_is_killed_in_the_end(d, monkeypatch):
     assert not d.locks()
 
 
+@pytest.mark.parametrize(("target", "status"), [("command", 130), ("replidict", -signal.SIGINT)])
+def test_only_an_interrupted_replidict_dies_of_sigint(d, start, target, status):
+    """If SIGINT was for the command alone, the caller goes on. Bash would stop if this happened in `$(...)`."""
+    process = start(d, ["sh", "-c", "echo $$; exec sleep 600"])
+    command = int(process.stdout.readline())
+    os.kill(command if target == "command" else process.pid, signal.SIGINT)
+    assert process.wait(60) == status
+
+
 def parent_of(pid):
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
