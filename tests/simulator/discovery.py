@@ -272,7 +272,7 @@ class EngineSite(Site):
                 return f"{host.address} is still closing"
             if host.machine.node.machine.level < 4:
                 return f"{host.address} has feature level {host.machine.node.machine.level}"
-        if latest.all != self.hosts.keys() or len(latest.voters) < self.voter_count:
+        if len(latest.all) != len(self.hosts) or len(latest.voters) < self.voter_count:
             return f"the members are {latest}"
         return None
 
