@@ -96,7 +96,13 @@ class WatchChecks:
             case cmd.Transact(_, writes):
                 return self._transacted(writes) if result == len(self.truth) else None
             case (
-                cmd.OpenLease() | cmd.RenewLeases() | cmd.Acquire() | cmd.ReleaseLock() | cmd.BreakLock() | cmd.Expire()
+                cmd.OpenLease()
+                | cmd.RenewLeases()
+                | cmd.Acquire()
+                | cmd.ReleaseLock()
+                | cmd.BreakLock()
+                | cmd.Expire()
+                | cmd.CloseSession()
             ):
                 return None
         raise AssertionError(operation)
