@@ -16,7 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from replidict import ReplicatedDict
-from tests.support.clusters import QUICK, Dict, alone
+from tests.support.clusters import KINDS, QUICK, Dict, alone
 from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.wire import Certificates
 from tests.support.wire_nets import Net, a_net
@@ -49,6 +49,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """With several workers, run the long files first, so that no worker is left alone with one at the end."""
+    items[:] = filter(has_the_copy_it_needs, items)
     sizes = Counter(item.path for item in items)
 
     def rank(item: pytest.Item) -> tuple[int, int, Path]:
@@ -57,6 +58,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     if hasattr(config, "workerinput"):
         items.sort(key=rank)
+
+
+def has_the_copy_it_needs(item: pytest.Item) -> bool:
+    """Whether a test is for the kind of dict that it has been given, according to its mark `needs_copy`."""
+    mark, callspec = item.get_closest_marker("needs_copy"), getattr(item, "callspec", None)
+    if mark is None or callspec is None:
+        return True
+    assert mark.args, "say why"
+    lacking = ("-none",) if mark.kwargs.get("part_will_do") else ("-none", "-part")
+    return not any(type(each) is str and each in KINDS and each.endswith(lacking) for each in callspec.params.values())
 
 
 @pytest.hookimpl(trylast=True)
@@ -105,17 +116,18 @@ def d(tmp_path: Path) -> Iterator[Dict]:
         yield opened
 
 
-@pytest.fixture(params=["own", "attached", "connected"])
+@pytest.fixture(params=KINDS)
 def any_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    """Like `d`, but the test runs with a dict that runs its node, one that is attached, and one that is connected."""
+    """Like `d`, but the test runs with each kind of dict."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened
 
 
-@pytest.fixture(scope="module", params=["own", "connected"])
+@pytest.fixture(scope="module", params=KINDS)
 def dict_of_module(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    """A dict that the tests of a module share. They run with one that runs its node, and with a connected one."""
+    """A dict that the tests of a module share. They run with each kind of dict."""
     with alone(tmp_path_factory.mktemp("alone") / "n", request.param, options=QUICK, timeout=60.0) as opened:
+        opened.barrier()  # an attached dict starts its thread on first use
         yield opened
 
 

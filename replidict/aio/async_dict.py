@@ -46,6 +46,7 @@ from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, r
 from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
+from replidict.operations.remote_read_set import Answers
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
 from replidict.status import LockInfo, Member, Status
@@ -74,7 +75,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """Use `d.aio` instead, which always returns the same object."""
         self.sync = d
         """The underlying `ReplicatedDict`, whose methods block the calling thread."""
-        self._core = core_of(d)
+        self._local = d._without_waiting()
+        self._core = core_of(self._local)
         self._driver = Driver(self._core)
 
     if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
@@ -88,31 +90,31 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     def __getitem__(self, key: K) -> V:
         """Return the value of a key in this node's copy. Raises `KeyError` if the key is absent, or `DecodingError` if
         this machine can't decode the value."""
-        return self.sync[key]
+        return self._local[key]
 
     def __contains__(self, key: object) -> bool:
-        return key in self.sync
+        return key in self._local
 
     def __len__(self) -> int:
-        return len(self.sync)
+        return len(self._local)
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self.sync)
+        return iter(self._local)
 
     def __reversed__(self) -> Iterator[K]:
-        return reversed(self.sync)
+        return reversed(self._local)
 
     def keys(self) -> KeysView[K]:
         """Return a view of the keys. Each iteration uses a consistent snapshot."""
-        return self.sync.keys()
+        return self._local.keys()
 
     def items(self) -> ItemsView[K, V]:
         """Return a view of the pairs. Each iteration uses a consistent snapshot."""
-        return self.sync.items()
+        return self._local.items()
 
     def values(self) -> Values[V]:
         """Return a view of the values. Each iteration uses a consistent snapshot."""
-        return self.sync.values()
+        return self._local.values()
 
     @overload
     def scan(
@@ -154,11 +156,11 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         versioned: bool = False,
     ) -> list[tuple[str, Any]]:
         """Return the pairs whose keys are str and start with `prefix`, sorted by key. See `ReplicatedDict.scan`."""
-        return self.sync.scan(prefix, after=after, limit=limit, reverse=reverse, versioned=versioned)
+        return self._local.scan(prefix, after=after, limit=limit, reverse=reverse, versioned=versioned)
 
     def ttl(self, key: object) -> float | None:
         """Return the seconds until a key expires, or None if it is permanent. See `ReplicatedDict.ttl`."""
-        return self.sync.ttl(key)
+        return self._local.ttl(key)
 
     @overload
     def sub(
@@ -224,6 +226,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         Raises `ReadTimeout` if the requested guarantee could not be met within `timeout` seconds.
         """
+        if (query := self._core.keyspace.query_for(key)) is not None:
+            row = await self._driver.run(self._core.fetching, query, linearizable, max_staleness, timeout)
+            return default if row is None else self._core.codec.decode(key, row.value)
         await self._catch_up(linearizable, max_staleness, timeout)
         return self.sync.get(key, default)
 
@@ -234,6 +239,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         Raises the same errors as `get`.
         """
+        if (query := self._core.keyspace.query_for(key)) is not None:
+            row = await self._driver.run(self._core.fetching, query, linearizable, None, timeout)
+            return self.sync._versioned(key, row)
         await self._catch_up(linearizable, None, timeout)
         return self.sync.versioned(key)
 
@@ -501,7 +509,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             snapshot [('settings/theme', 'dark')]
         """
         core = self._core
-        if not snapshot:  # the watch needs the current revision, so it waits like a plain read
+        if (
+            not snapshot or core.copy.may_be_partial
+        ):  # the watch needs the current revision, so it waits like a plain read
             core.await_loaded()
         if core.copy.is_readable:
             warn_of_pattern(core.keyspace, key, prefix)
@@ -584,20 +594,24 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         check_runs(function, "transact")
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             await self._catch_up(False, None, timeout)
+            answers = Answers() if core.copy.may_be_partial else None
             current = False  # whether the copy is known to include every write from before this call
             while True:
-                with Body(core) as body:
+                with Body(core, answers) as body:
                     try:
                         returned = function(body.transaction, *args)
                         result = await returned if inspect.isawaitable(returned) else returned
                     except Exception:
                         if body.may_be_stale():
-                            await self._driver.run(Waiter.read_barrier, tries.seconds())
+                            await self._driver.run(body.catch_up, tries.seconds())
                         raise
                     if not current and body.only_read:
-                        await self._catch_up(True, None, tries.seconds())
+                        await self._driver.run(body.catch_up, tries.seconds())
                         current = True
                         body.check()
+                if answers is not None and answers.missing is not None:
+                    await self._driver.run(answers.fetch, tries.seconds_left())
+                    continue
                 if body.error is None:
                     try:
                         await self._driver.run(body.state.commit, tries.seconds(), token, tries.before_commit)
@@ -607,6 +621,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
+                answers = answers and Answers()
                 await waiter.run(tries.again(keys))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
@@ -756,7 +771,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         To be sure that the result is current, call `await barrier()` first.
         """
-        return self.sync.locks()
+        return self._local.locks()
 
     async def break_lock(self, name: str, *, token: int, timeout: Seconds | None = None) -> bool:
         """Take a lock away from its holder. See `ReplicatedDict.break_lock`.
@@ -798,7 +813,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     def leader(self, name: str) -> LockInfo | None:
         """Return the leader of `name` according to this node's copy, or None if there is none."""
-        return self.sync.leader(name)
+        return self._local.leader(name)
 
     # -- the node and its cluster -------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from replidict.aio.watch import WaitingIterator
 from replidict.api.core import HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
-from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
+from replidict.api.streams import BaseStream, Entry, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
@@ -86,7 +86,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
     def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
         super().__init__(d._driver)
-        self._reader = EntryReader(d._core, prefix, after, self._waiter.wake)
+        self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
 
     async def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""

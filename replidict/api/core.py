@@ -12,20 +12,25 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Protocol, Ty
 
 from typing_extensions import override
 
+from replidict.copy import queries
 from replidict.copy.calls import is_current, is_recent
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Row
 from replidict.copy.futures import Futures
+from replidict.copy.locks import infos_of
 from replidict.copy.runner import StopCallbacks
 from replidict.copy.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter
-from replidict.machine.codec import Codec
+from replidict.errors import ReplidictError, brief
+from replidict.machine.codec import Codec, decode_key
 from replidict.machine.custom_codec import labelled
+from replidict.operations.answers import asking
 from replidict.operations.arguments import seconds_of, text_of
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import Operations
 from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
 from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.status import Member, Status
+from replidict.status import LockInfo, Member, Status
 from replidict.storage.backup import Backup
 
 K = TypeVar("K", bound=Hashable)
@@ -168,15 +173,51 @@ class DictCore(Generic[K, V]):
         self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None
     ) -> Callable[[Waiter], Steps[None]] | None:
         """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
-        copy = self.copy
-        seconds = self.timeout if timeout is None else self.seconds(timeout)  # validated even if nothing has to wait
-        if linearizable:
-            is_fresh = is_current(copy)
-        else:
-            is_fresh = max_staleness is None or is_recent(copy, seconds_of(max_staleness, "max_staleness"))
-        if is_fresh and copy.is_readable:
+        seconds = self.seconds(timeout)  # validated even if nothing has to wait
+        is_fresh = self._is_fresh(linearizable, max_staleness)
+        if is_fresh and self.copy.is_readable:
             return None
         return partial(Waiter.until_readable if is_fresh else Waiter.read_barrier, seconds=seconds)
+
+    def _is_fresh(self, linearizable: bool, max_staleness: Seconds | None) -> bool:
+        if linearizable:
+            return is_current(self.copy)
+        return max_staleness is None or is_recent(self.copy, seconds_of(max_staleness, "max_staleness"))
+
+    def fetching(
+        self,
+        waiter: Waiter,
+        query: queries.Find,
+        linearizable: bool,
+        max_staleness: Seconds | None,
+        timeout: Seconds | None,
+    ) -> Steps[Row | None]:
+        """Read a key that is not copied, with the arguments of `get`."""
+        seconds, is_fresh = self.seconds(timeout), self._is_fresh(linearizable, max_staleness)
+        return next(iter((yield from asking(waiter, query, seconds, linearizable=not is_fresh)).rows), None)
+
+    def without_waiting(self) -> DictCore[K, V]:
+        """Return a core for an event loop: its plain reads raise an error if they would need the node."""
+        return self.view(self.keyspace.asking_with(_refuse), self.codec)
+
+    def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of one lock, or of all locks."""
+        return infos_of(self.keyspace.ask(queries.Holders(name)).holders, self.copy.cluster_clock.now())
+
+
+def _refuse(query: queries.Query, seconds: float | None = None) -> NoReturn:
+    if isinstance(query, queries.Find) and query.keys:
+        what = f"the key {brief(decode_key(query.keys[0]))} is not copied"
+        instead = "use `await a.get(key)`, `await a.versioned(key)` or `await a.transact(function)`"
+    elif isinstance(query, queries.Find | queries.Pairs | queries.Count):
+        what = "not all of these keys are copied"
+        instead = (
+            "use `await a.snapshot()`, `await a.transact(function)` or `await asyncio.to_thread(a.sync.scan, ...)`"
+        )
+    else:
+        what = "this process has no copy of the locks, queues and streams"
+        instead = "make the same call on `a.sync`, in `await asyncio.to_thread(...)`"
+    raise ReplidictError(f"{what}, and asking the node would block the event loop: {instead}, or change copy=")
 
 
 class HasCore(Protocol[V]):

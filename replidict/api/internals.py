@@ -11,7 +11,7 @@ from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.copy.statistics import Recent
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
-from replidict.operations.queues import jobs_of
+from replidict.operations.entries import jobs_of
 from replidict.operations.value_codec import Typing
 from replidict.options import Options
 from replidict.server.node_runner import NodeRunner

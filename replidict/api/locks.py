@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.copy.calls import NOTHING, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
+from replidict.copy.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec, infos_of
 from replidict.copy.proposals import result_of
+from replidict.copy.queries import Holders
 from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import (
     LockLost,
@@ -23,6 +25,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine.locks import EXCLUSIVE
+from replidict.operations.answers import asking, before_write
 from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, seconds_of, text_of, ttl_of
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
@@ -272,7 +275,7 @@ def current_holders(waiter: Waiter, name: str, seconds: float) -> Steps[tuple[Lo
     """Return who holds a lock once the requests that this process has withdrawn are gone. Raises `NotCommitted` or
     `OutcomeUnknown` if no majority answers within `seconds`."""
     yield from waiter.write(NOTHING, seconds)  # a write, unlike a read, is applied after the withdrawals
-    return waiter.copy.lock_infos(name)
+    return infos_of((yield from before_write(waiter, Holders(name), seconds)).holders, waiter.copy.cluster_clock.now())
 
 
 def check_flag(value: object, name: str) -> None:
@@ -305,12 +308,16 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
     return True, timeout
 
 
-def not_obtained(copy: DictCopy, name: str, seconds: float) -> LockTimeout:
+def not_obtained(waiter: Waiter, name: str, seconds: float) -> Steps[LockTimeout]:
     """Return the error for a `with` block whose lock was not acquired in time."""
-    tickets = copy.holders_of(name)[:3]
+    copy, tickets = waiter.copy, []
+    with suppress(ReplidictError):
+        if copy.status().leader is not None:  # otherwise, this information may be outdated
+            holders = (yield from asking(waiter, Holders(name), min(seconds, ANSWER_TIME))).holders
+            tickets = [ticket for _, ticket, _ in holders[:3]]
     mine = copy.locks.holder
     held = "; ".join(f"{t.holder}{' (this process)' * (t.holder == mine)} {t.info}".strip() for t in tickets)
-    if held and copy.status().leader is not None:  # without a leader, this information may be outdated
+    if held:
         why = f"it is held by {held}. Try again, or wait longer with acquire(timeout=...)"
     else:
         why = why_unanswered(copy, seconds)
@@ -356,7 +363,7 @@ class BaseLock(Unpicklable):
         Raises:
             ClosedError, StorageError: The node has stopped.
         """
-        return len(self._core.copy.lock_infos(self.name)) >= max(self._spec.permits, 1)
+        return len(self._core.lock_infos(self.name)) >= max(self._spec.permits, 1)
 
     def _acquire(
         self, waiter: Waiter, blocking: bool, timeout: Seconds | None, warn: bool = True
@@ -370,7 +377,7 @@ class BaseLock(Unpicklable):
     def _enter(self, waiter: Waiter) -> Steps[Held]:
         held = yield from self._acquire(waiter, True, self._core.timeout, warn=False)
         if held is None:
-            raise not_obtained(self._core.copy, self.name, self._core.timeout)
+            raise (yield from not_obtained(waiter, self.name, self._core.timeout))
         return held
 
     def _release(self, waiter: Waiter, n: int) -> Steps[None]:

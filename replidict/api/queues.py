@@ -15,12 +15,14 @@ from replidict.copy.calls import Prepared, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.leases import milliseconds
 from replidict.copy.locks import JobRequest, JobSpec
+from replidict.copy.queries import CountJobs, Jobs, pack_text
 from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import DecodingError, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
-from replidict.operations.queues import adopting, change_job, counts_of, destroy, jobs_of
+from replidict.operations.entries import check_state
+from replidict.operations.queues import adopting, change_job, destroy
 from replidict.options import Seconds, as_seconds
 
 
@@ -403,10 +405,8 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     def __len__(self) -> int:
         """Return how many jobs are waiting, delayed or running, according to this node's copy."""
-        copy = self._core.copy
-        copy.await_copy()
-        length = copy.queue_length(self._prefix)
-        return self.counts().waiting if length is None else length
+        counts = self.counts()
+        return counts.waiting + counts.delayed + counts.running
 
     def __bool__(self) -> bool:
         """A queue is always true, even if it is empty."""
@@ -426,8 +426,7 @@ class BaseQueue(Unpicklable, Generic[V]):
             >>> jobs.counts()
             JobCounts(waiting=1, delayed=1, running=0, failed=0)
         """
-        self._core.copy.await_copy()
-        return JobCounts(*counts_of(self._core.copy, self._prefix))
+        return JobCounts(*self._core.keyspace.ask(CountJobs(pack_text(self._prefix))).job_counts[self._prefix])
 
     def scan(self, state: JobState | None = None, *, after: int = 0, limit: int | None = None) -> list[JobInfo[V]]:
         """Return jobs from this node's copy, sorted by number, without taking them.
@@ -453,11 +452,12 @@ class BaseQueue(Unpicklable, Generic[V]):
         after = number_of(after, "after", "the number of a job, or 0")
         if limit is not None:
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
-        copy, decode = self._core.copy, self._core.codec.decode
-        copy.await_copy()
+        check_state(state)
         found = []
-        for job, item in jobs_of(copy, self._prefix, state, after, limit):
-            value = decode(key_of(self._prefix, job.number), item.value)
+        for row in self._core.keyspace.ask(Jobs(self._prefix, state, after, limit)).rows:
+            job = row.job
+            assert job is not None
+            value = self._core.codec.decode(key_of(self._prefix, job.number), row.value)
             found.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
         return found
 
@@ -506,7 +506,7 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _take(self, waiter: Waiter, block: bool, timeout: Seconds | None) -> Steps[Held]:
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
-        if core.copy.series(self._prefix) is None:
+        if self._prefix not in core.copy.known_series:
             within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
             yield from adopting(waiter, self._prefix, True, within)
         held = yield from acquire(waiter, core, self._spec, seconds, wait)
@@ -676,9 +676,8 @@ class Queue(BaseQueue[V]):
 
 def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, JobCounts]:
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
-    copy, own = core.copy, core.keyspace.full_prefix("")
-    copy.await_copy(core.seconds(timeout))
-    counts = sorted(copy.job_counts(own).items())
+    own = core.keyspace.full_prefix("")
+    counts = sorted(core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout)).job_counts.items())
     return {prefix.removeprefix(own): JobCounts(*each) for prefix, each in counts if prefix != own}
 
 

@@ -71,6 +71,7 @@ class _Keeper:
         self._writing = self._is_taken_over = False
         self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
         self._updates: list[_Update] = []
+        self._unpin: Callable[[], object] | None = None
         self.closed = False
 
     @property
@@ -85,6 +86,8 @@ class _Keeper:
         """Make `put` the latest value, and finish `update` when it is stored or refused."""
 
         def accept() -> None:
+            if self._unpin is None:
+                self._unpin = self._copy.pin(self._keyspace.encode(self._key))
             self._latest = put
             self._updates.append(update)
             self._advance()
@@ -122,6 +125,8 @@ class _Keeper:
         lease = self._lease
         try:
             if self.closed:
+                if self._unpin is not None:
+                    self._unpin()
                 raise LeaseLost(f"the registration of {self._name} is closed")
             if self._writing or self._latest is None:
                 return

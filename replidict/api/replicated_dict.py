@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, Self, TypeVar
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, DictCore, K, T, V, warn_of_attribute
+from replidict.api.core import ABSENT, D, DictCore, K, Runner, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, request_lease
 from replidict.api.locks import Held, Lock, Semaphore, lock_spec, permit_spec
@@ -24,6 +24,7 @@ from replidict.api.transaction import Transaction, check_page, conflict
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
+from replidict.copy.effects import Row
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.errors import (
     LeaseLost,
@@ -50,6 +51,7 @@ from replidict.operations.arguments import (
     listening_at,
     member_to_join,
     number_of,
+    prefixes_to_copy,
     seconds_of,
     text_of,
     ttl_of,
@@ -132,6 +134,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         codec: Encodes and decodes values, but not keys. It must be deterministic, and the same on every node.
         share: Whether to share one node among all processes on this machine that open the directory with `share=True`.
             The node runs in a process of its own, which is started by the first process that opens the directory.
+        copy: Which keys this process keeps in memory: True for all, False for none, or one or more prefixes. Other
+            keys are read through the node, with one round trip. Anything but True needs `share=True`.
         options: Timings and limits.
 
     Raises:
@@ -175,6 +179,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
         share: bool = False,
+        copy: bool | str | Strings = True,
         options: Options = Options(),  # noqa: B008 -- frozen
     ) -> None:
         check_kinds(options, codec, tls, share)
@@ -203,10 +208,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             voter_count=voter_count_of(voter_count, listed is not None),
             zone=zone_of(zone),
         )
-        open_here = opener(settings, codec, source)
-        runner = (
-            AttachedRunner(path, settings, codec, options, seconds, source) if share else open_here(self._locked(path))
-        )
+        open_here, prefixes = opener(settings, codec, source), prefixes_to_copy(copy)
+        if share:
+            runner: Runner = AttachedRunner(path, settings, codec, options, seconds, source, prefixes)
+        elif prefixes is None:
+            runner = open_here(self._locked(path))
+        else:
+            raise ValueError(
+                f"copy={brief(copy)} needs share=True or connect(), because a node that runs in this process has all "
+                "keys"
+            )
         self._use(DictCore.owning(runner, codec, options, seconds))
 
     @classmethod
@@ -216,6 +227,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         *,
         timeout: Seconds = 10.0,
         codec: Codec = DEFAULT_CODEC,
+        copy: bool | str | Strings = True,
         options: Options = Options(),  # noqa: B008 -- frozen
     ) -> Self:
         """Open a dict whose node runs in another process on this machine.
@@ -228,6 +240,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             path: The node's directory.
             timeout: The time limit for this call, and the default timeout of the dict's methods, in seconds.
             codec: Encodes and decodes values, as for the constructor.
+            copy: Which keys this process keeps in memory, as for the constructor.
             options: Limits for the writes that this process submits. The node has its own options.
 
         Returns:
@@ -246,7 +259,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_kinds(options, codec, None, True)
         seconds = seconds_of(timeout, "timeout")
         d = cls.__new__(cls)
-        d._use(DictCore.owning(AttachedRunner(path, None, codec, options, seconds), codec, options, seconds))
+        runner = AttachedRunner(path, None, codec, options, seconds, prefixes=prefixes_to_copy(copy))
+        d._use(DictCore.owning(runner, codec, options, seconds))
         return d
 
     @classmethod
@@ -259,11 +273,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         secret: str | bytes | None = None,
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
+        copy: bool | str | Strings = True,
         options: Options = Options(),  # noqa: B008 -- frozen
     ) -> Self:
         """Use a cluster over the network, without becoming a member.
 
-        This process needs no directory and no port. It keeps a copy of the whole dict in memory, so plain reads need no
+        This process needs no directory and no port. By default, it copies the whole dict, so plain reads need no
         network, and it has all the methods of a member. It learns the addresses of the other members, and fails over
         to one of them if its node dies, hangs, falls behind or is cut off from the majority. Its copy never goes back,
         its writes are applied only once, and its locks, leases and watches carry on.
@@ -280,6 +295,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             secret: The cluster's secret.
             insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
             codec: Encodes and decodes values, as for the constructor.
+            copy: Which keys this process keeps in memory, as for the constructor.
             options: Limits for this process's writes and its history of changes. The nodes have their own options.
 
         Returns:
@@ -302,13 +318,15 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_kinds(options, codec, tls, False)
         seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
-        runner = ConnectedRunner(members, credentials_of(members, tls, secret, insecure), codec, options, seconds)
+        security = credentials_of(members, tls, secret, insecure)
+        runner = ConnectedRunner(members, security, codec, options, seconds, prefixes_to_copy(copy))
         d = cls.__new__(cls)
         d._use(DictCore.owning(runner, codec, options, seconds))
         return d
 
     def _use(self, core: DictCore[K, V]) -> None:
         self._core, self._runner = core, core.runner
+        self._is_partial = core.copy.may_be_partial
         # Plain reads are so fast that each attribute lookup counts.
         self._map, self._decode, self._decode_quickly = (
             core.keyspace.map,
@@ -395,14 +413,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def __getitem__(self, key: K) -> V:
         """Return the value of a key in this node's copy. Raises `KeyError` if the key is absent, or `DecodingError` if
         this machine can't decode the value."""
-        if type(key) is str:  # a fast path
-            try:
-                item = self._map.readable[key]
-            except KeyError:
-                raise KeyError(key) from None
-        elif (found := self._map.find(key)) is not None:
-            item = found
-        else:
+        try:
+            item = self._map.readable[key] if type(key) is str else self._map.find(key)
+        except KeyError:
+            item = None
+        if item is None and not (self._is_partial and (item := self._core.keyspace.fetch(key))):
             raise KeyError(key)
         try:
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
@@ -463,9 +478,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (1, None, 1)
         """
         if linearizable or max_staleness is not None or timeout is not None:
+            if self._is_partial and (query := self._core.keyspace.query_for(key)) is not None:
+                row = self._core.run(self._core.fetching, query, linearizable, max_staleness, timeout)
+                return default if row is None else self._decode(key, row.value)
             self._catch_up(linearizable, max_staleness, timeout)
         item = self._map.readable.get(key) if type(key) is str else self._map.find(key)
-        if item is None:
+        if item is None and not (self._is_partial and (item := self._core.keyspace.fetch(key))):
             return default
         try:
             return self._decode_quickly(item.value)
@@ -498,9 +516,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> value, revision, 0 < found.ttl <= 61
             ('alice', 2, True)
         """
+        if (query := self._core.keyspace.query_for(key)) is not None:
+            return self._versioned(key, self._core.run(self._core.fetching, query, linearizable, None, timeout))
         self._catch_up(linearizable, None, timeout)
         item, deadline = self._with_deadline(key)
         return None if item is None else versioned_of(self._decode(key, item.value), item, deadline, self._core.copy)
+
+    def _versioned(self, key: K, row: Row | None) -> Versioned[V] | None:
+        return None if row is None else versioned_of(self._decode(key, row.value), row, row.deadline, self._core.copy)
 
     def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
@@ -529,7 +552,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core.await_loaded()
         if core.copy.lacks_data:
             core.run(Waiter.until_it_has_data, core.timeout)
-        return {key: self._decode(key, item.value) for key, item in self._map.copy().items()}  # type: ignore[misc]
+        return {key: self._decode(key, item.value) for key, item in core.keyspace.items().items()}  # type: ignore[misc]
 
     @overload
     def scan(
@@ -615,24 +638,24 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __contains__(self, key: object) -> bool:
         """Return whether this node's copy has the key."""
-        if type(key) is str:
-            return key in self._map.readable
-        return self._map.find(key) is not None
+        if key in self._map.readable if type(key) is str else self._map.find(key) is not None:
+            return True
+        return self._is_partial and self._core.keyspace.fetch(key) is not None
 
     @override
     def __len__(self) -> int:
         """Return the number of keys in this node's copy."""
-        return self._map.count()
+        return self._core.keyspace.count()
 
     @override
     def __iter__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in insertion order."""
-        return iter(self._map.copy())  # type: ignore[arg-type]
+        return iter(self._core.keyspace.items(values=False))  # type: ignore[arg-type]
 
     @override
     def __reversed__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in reverse insertion order."""
-        return reversed(self._map.copy())  # type: ignore[arg-type]
+        return reversed(self._core.keyspace.items(values=False))  # type: ignore[arg-type]
 
     @override
     def keys(self) -> Keys[K]:
@@ -648,12 +671,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> list(d.items()), list(d.keys()), list(d.values())
             ([('a', 1), ('b', 2)], ['a', 'b'], [1, 2])
         """
-        return Items(self, self._map.copy, self._decode)
+        return Items(self, self._core.keyspace.items, self._decode)
 
     @override
     def values(self) -> Values[V]:
         """Return a view of the values. Each iteration uses a consistent snapshot, and may raise `DecodingError`."""
-        return Values(self, self._map.copy, self._decode)
+        return Values(self, self._core.keyspace.items, self._decode)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
@@ -1354,10 +1377,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")
                     except Exception:
                         if body.may_be_stale():
-                            core.run(Waiter.read_barrier, tries.seconds())
+                            core.run(body.catch_up, tries.seconds())
                         raise
                     if not current and body.only_read:
-                        self._catch_up(True, None, tries.seconds())
+                        core.run(body.catch_up, tries.seconds())
                         current = True
                         body.check()
                 if body.error is None:
@@ -1745,7 +1768,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     [(each.name, each.info) for each in d.locks()]
             [('report', 'nightly')]
         """
-        return self._core.copy.lock_infos()
+        return self._core.lock_infos()
 
     def break_lock(self, name: str, *, token: int, timeout: Seconds | None = None) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
@@ -1829,7 +1852,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.leader("scheduler") is None
             True
         """
-        return next(iter(self._core.copy.lock_infos(text_of(name, "name", 1))), None)
+        return next(iter(self._core.lock_infos(text_of(name, "name", 1))), None)
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
@@ -2099,6 +2122,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def __exit__(self, *exception: object) -> None:
         self.close()
 
+    def _without_waiting(self) -> ReplicatedDict[K, V]:
+        """Return this dict for the reads of an event loop that are not awaited."""
+        return SubDict(self._core.without_waiting()) if self._is_partial else self  # type: ignore[arg-type,return-value]  # its keys are this dict's
+
     def _ipython_key_completions_(self) -> list[K]:
         return list(self)
 
@@ -2107,6 +2134,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         runner = self._runner
         if not self._core.copy.is_readable:
             state = "not up to date yet"
+        elif self._core.copy.failure is None and not self._core.copy.copies(self._core.keyspace.prefix):
+            state = f"copy={list(self._core.copy.prefixes or ()) or False}"
         elif self._core.copy.failure is None:
             items = self._map.copy()
             state = f"{len(items)} keys: {contents(items.items(), self._decode)}"

@@ -5,17 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, overload
 
+from typing_extensions import override
+
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.transaction import Transaction, state_of, warn_if_in_body
-from replidict.api.watch import BlockingIterator, Reader
+from replidict.api.watch import BlockingIterator, Reader, wait_for_node
 from replidict.copy.calls import Prepared
+from replidict.copy.effects import Answer
+from replidict.copy.queries import CountEntries, ReadEntries
+from replidict.copy.reads import QueryRead
 from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost, brief
 from replidict.machine import commands as cmd
-from replidict.machine.queues import key_of
+from replidict.machine.codec import decode_key
+from replidict.machine.outcomes import Item
+from replidict.machine.queues import DIGITS, Series, key_of, number_in
 from replidict.operations.arguments import number_of, text_of
-from replidict.operations.queues import adopting, destroy, entries_of, last_of
+from replidict.operations.entries import entries_of, last_of, series_of
+from replidict.operations.queues import adopting, destroy
 from replidict.options import Seconds
 
 
@@ -45,6 +53,10 @@ class Entry(NamedTuple, Generic[V]):
 # 3. The numbers of a destroyed stream start at 1 again. A reader must not take the new entries for the old stream's.
 
 
+PAGE = 100
+"""How many entries a follower without a copy gets from its node at a time."""
+
+
 class EntryReader(Reader[Entry[V]], Generic[V]):
     """Reads the entries of a stream in order, and remembers the position. Each follower has its own `EntryReader`."""
 
@@ -53,45 +65,59 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     """The reader continues after the entry with this number."""
 
     def __init__(self, core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
-        core.await_loaded()
         super().__init__(core, wake)
         self.prefix, self._items = prefix, core.keyspace.whole.map
-        self._series = self._copy.series(prefix)  # as last seen (rule 3)
-        self.position = last_of(self._copy, prefix) if after is None else after or self._oldest() - 1
-        if after:
-            self._check_if_ahead(after, lambda: last_of(self._copy, prefix))
+        self._seen: Series | None = None  # the numbering as last seen (rule 3)
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
-        self._begin(Interest(prefix=prefix))
+        self._begin(after)
+
+    def _begin(self, after: int | None) -> None:
+        self._seen = self._series()
+        self.position = self._last() if after is None else after or self._oldest() - 1
+        if after:
+            self._check_if_ahead(after, self._last)
+        self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
+
+    def _series(self) -> Series | None:
+        return series_of(self._copy, self.prefix)
+
+    def _last(self) -> int:
+        return last_of(self._copy, self.prefix)
+
+    def _find(self, key: str) -> Item | None:
+        return self._items.find(key)
 
     def _oldest(self, after: int = 0) -> int:
         """Return the lowest entry number greater than `after`. If there is no such entry, return the number that the
         next entry will get."""
         found = entries_of(self._copy, self.prefix, after, 1)
-        return found[0][0] if found else last_of(self._copy, self.prefix) + 1
+        return found[0][0] if found else self._last() + 1
 
     def _take(self) -> Entry[V] | None:
-        if self._reached is not None:
-            last = last_of(self._copy, self.prefix)
-            raise HistoryLost(
-                f"the stream {self.prefix!r} had never had an entry {self.position} when this follower began, and was "
-                f"only at {self._reached}: continue with the number of an entry that was read from it, or with "
-                "follow(after=0)",
-                self._oldest(),
-                last,
-            )
+        self._check_reached()
         found = self._next()
         if found is None:
             self._arm()
             found = self._next()
         return found
 
+    def _check_reached(self) -> None:
+        if self._reached is not None:
+            raise HistoryLost(
+                f"the stream {self.prefix!r} had never had an entry {self.position} when this follower began, and was "
+                f"only at {self._reached}: continue with the number of an entry that was read from it, or with "
+                "follow(after=0)",
+                self._oldest(),
+                self._last(),
+            )
+
     def _arm(self) -> None:
         """Make sure that `wake` is called when the next entry is appended."""
         while True:
             try:
-                self.cursor.restart(self._copy.history.newest)
+                self.cursor.restart(self.cursor.history.newest)
                 # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
                 while (found := self.cursor.read()) is not None:
                     self.cursor.passed(found)
@@ -101,25 +127,25 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
-        seen, series = self._series, self._copy.series(self.prefix)
+        seen, series = self._seen, self._series()
         if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
-            self._series = series
+            self._seen = series
             return
         raise HistoryLost(
             f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
             "follow(after=0)",
             self._oldest(),
-            last_of(self._copy, self.prefix),
+            self._last(),
         )
 
     def _next(self) -> Entry[V] | None:
         number = self.position + 1
         key = key_of(self.prefix, number)
-        item = self._items.find(key)
+        item = self._find(key)
         self._check_not_destroyed()
         if item is None:
-            last = last_of(self._copy, self.prefix)  # slow if the entries were imported and are not a stream yet
-            item = self._items.find(key)  # rule 1
+            last = self._last()  # slow if the entries were imported and are not a stream yet
+            item = self._find(key)  # rule 1
             if item is None:
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
@@ -131,7 +157,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         Returns None if the entry has not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
-        series = self._copy.series(self.prefix)
+        series = self._series()
         oldest = self._oldest(self.position)
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
         if self._begun and skipped_to is not None:
@@ -143,6 +169,88 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             oldest,
             last,
         )
+
+
+class RemoteEntryReader(EntryReader[V]):
+    """The `EntryReader` of a partial copy. It reads from pages that it gets from the node, and asks for the next page
+    when a watch shows that the stream has changed."""
+
+    @override
+    def _begin(self, after: int | None) -> None:
+        self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
+        self.position, self._is_placed = after or 0, False
+        self._page, self._rows = Answer(), dict[str, Item]()
+        self._fetching: QueryRead | None = None
+        self._fetch(since=self.cursor.revision if after is None else None)
+
+    def _fetch(self, since: int | None = None, *, linearizable: bool = False) -> None:
+        self._arm()
+        self._fetching = QueryRead(self._wake, ReadEntries(self.prefix, self.position, PAGE, since), linearizable)
+        self._copy.reads.submit(self._fetching)
+
+    @override
+    def _series(self) -> Series | None:
+        return self._page.series
+
+    @override
+    def _last(self) -> int:
+        return self._page.count
+
+    @override
+    def _find(self, key: str) -> Item | None:
+        return self._rows.get(key)
+
+    @override
+    def _oldest(self, after: int = 0) -> int:
+        """The page only has entries after the position, so one of these is returned if there is one."""
+        numbers = (number_in(self.prefix, key) or 0 for key in self._rows)
+        return next((number for number in numbers if number > after), self._last() + 1)
+
+    def place(self) -> None:
+        """Take the page that has arrived, if any. The first one says where the follower begins."""
+        fetching = self._fetching
+        if fetching is None or not fetching.answered:
+            return
+        self._fetching, self._page = None, fetching.take()
+        self._rows = {key: row for row in self._page.rows if isinstance(key := decode_key(row.key), str)}
+        if self._is_placed:
+            return
+        if self.position <= self._last() or fetching.linearizable:
+            assert isinstance(fetching.query, ReadEntries)
+            is_from_start = fetching.query.since is None and not self.position
+            self.position = self._oldest() - 1 if is_from_start else self._page.position
+            self._reached = self._last() if self.position > self._last() else None
+            self._seen, self._is_placed = self._series(), True
+        else:
+            self._fetch(linearizable=True)  # the node may just be lagging
+
+    @override
+    def _take(self) -> Entry[V] | None:
+        self.place()
+        if self._fetching is not None:
+            return None
+        self._check_reached()
+        is_used_up = len(self._rows) == PAGE and key_of(self.prefix, self.position) == next(reversed(self._rows))
+        found = None if is_used_up else self._next()
+        if found is None and (is_used_up or self._has_changed()):
+            self._fetch()
+        return found
+
+    def _has_changed(self) -> bool:
+        try:
+            return self.cursor.read() is not None
+        except HistoryLost:
+            return True
+
+    @override
+    def wait(self, seconds: float | None) -> Steps[bool]:
+        return super().wait(seconds) if self._fetching is None else wait_for_node(self._copy, seconds)
+
+
+def entry_reader(core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> EntryReader[V]:
+    """Return the reader for a follower."""
+    core.await_loaded()
+    return (EntryReader if core.copy.prefixes is None else RemoteEntryReader)(core, prefix, after, wake)
 
 
 # -- streams ----------------------------------------------------------------------------------------------------------
@@ -163,14 +271,17 @@ class BaseStream(Unpicklable, Generic[V]):
     @property
     def last(self) -> int:
         """The number of the newest entry in this node's copy, or 0 if nothing has been appended yet."""
-        self._core.copy.await_copy()
-        return last_of(self._core.copy, self._prefix)
+        return self._core.keyspace.ask(ReadEntries(self._prefix)).count
 
     def __len__(self) -> int:
         """Return the number of entries in this node's copy of the stream."""
-        copy = self._core.copy
-        copy.await_copy()
-        return len(entries_of(copy, self._prefix))
+        if self._core.copy.copies(self._prefix):
+            return len(self._copied(0, None))
+        return self._core.keyspace.ask(CountEntries(self._prefix)).count
+
+    def _copied(self, after: int, limit: int | None) -> list[tuple[int, str, Item]]:
+        self._core.copy.await_copy()
+        return entries_of(self._core.copy, self._prefix, after, limit)
 
     def __bool__(self) -> bool:
         """A stream is always true, even if it is empty."""
@@ -201,9 +312,12 @@ class BaseStream(Unpicklable, Generic[V]):
         """
         if limit is not None:
             limit = number_of(limit, "limit", "a number of entries, or None for all")
-        copy, decode = self._core.copy, self._core.codec.decode
-        copy.await_copy()
-        found = entries_of(copy, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
+        after, decode = number_of(after, "after", "the number of an entry, or 0"), self._core.codec.decode
+        if self._core.copy.copies(self._prefix):
+            found = self._copied(after, limit)
+        else:
+            rows = self._core.keyspace.ask(ReadEntries(self._prefix, after, limit)).rows
+            found = [(int(key[-DIGITS:]), key, row) for row in rows if isinstance(key := decode_key(row.key), str)]
         return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
     def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:
@@ -346,7 +460,10 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         core = d._core
         super().__init__(core, ThreadWaiter(core.copy))
         self._copy.await_copy()
-        self._reader = EntryReader(core, prefix, after, self._waiter.wake)
+        self._reader = reader = entry_reader(core, prefix, after, self._waiter.wake)
+        if isinstance(reader, RemoteEntryReader):
+            self._waiter.run(reader.wait(0.0))
+            reader.place()
 
     def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry.

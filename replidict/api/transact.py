@@ -26,6 +26,7 @@ from replidict.api.locks import Held, acquire, withdraw
 from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
 from replidict.copy.calls import NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import TRANSACT_LOCK
 from replidict.copy.locks import LockSpec
 from replidict.copy.waiting import Steps, Waiter, on_write
 from replidict.errors import brief
@@ -33,6 +34,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.locks import EXCLUSIVE
 from replidict.operations.arguments import warn_caller
 from replidict.operations.read_set import Changed
+from replidict.operations.remote_read_set import Answers, Unanswered
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
@@ -49,8 +51,8 @@ ROUNDS = 3
 """A process that acquires a lock gets this many turns per waiting transaction, and must then release the lock. A higher
 value saves messages, because handing the lock over within a process needs no network."""
 
-WHOLE = "replidict.transact"
-"""The name of the lock for transactions that depend on the whole dict. The prefix avoids clashes with user locks."""
+WHOLE = TRANSACT_LOCK
+"""The name of the lock for transactions that depend on the whole dict."""
 
 
 def lock_of(key: Hashable) -> str:
@@ -62,9 +64,12 @@ class Body:
     """The context manager around one run of a transaction's body. If the body raises an error after it has read
     stale data, the error is suppressed and kept in `error`."""
 
-    def __init__(self, core: DictCore[Any, Any]) -> None:
-        self.state = TransactionState(core.copy, core.keyspace, core.codec)
-        self.transaction: Transaction[Any, Any] = Transaction(self.state, core.keyspace, core.codec)
+    def __init__(self, core: DictCore[Any, Any], answers: Answers | None = None) -> None:
+        """With `answers`, a read that needs the node ends the body instead of waiting."""
+        keyspace = core.keyspace if answers is None else core.keyspace.asking_with(answers.ask)
+        self._answers = answers
+        self.state = TransactionState(core.copy, keyspace, core.codec)
+        self.transaction: Transaction[Any, Any] = Transaction(self.state, keyspace, core.codec)
         self._reads = self.state.reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""
@@ -98,6 +103,10 @@ class Body:
         """Whether the body has read something and written nothing."""
         return self._reads.has_read and not self.state.has_writes
 
+    def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Wait until it is known whether what the body has read is stale."""
+        return self._reads.catch_up(waiter, seconds)
+
     def check(self) -> None:
         """Abort the body if anything that it has read is stale."""
         if self._reads.stale():
@@ -117,7 +126,10 @@ class Body:
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()
-        if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.stale())):
+        if self._answers is not None and self._answers.missing is not None:
+            self.state.end()  # the body may have caught `Unanswered`
+            return isinstance(error, Unanswered | Exception | BaseExceptionGroup)
+        if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.explains_error())):
             return False
         self.error = error
         return True
@@ -177,6 +189,10 @@ class Attempts:
     def seconds(self) -> float:
         """How long this attempt may wait for its writes to commit, in seconds."""
         return self._seconds if self._runs == 1 else max(self._deadline - self._clock(), 0.0)
+
+    def seconds_left(self) -> float:
+        """How long it is until the deadline of the whole call, in seconds."""
+        return self._deadline - self._clock()
 
     def before_commit(self, read: Iterable[Hashable]) -> None:
         """Called just before the writes are sent. `read` contains the keys on which the transaction depends. Releases

@@ -16,6 +16,7 @@ from collections.abc import (
     Sequence,
 )
 from contextvars import ContextVar
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
 
@@ -38,6 +39,7 @@ from replidict.operations.keyspace import Keyspace, warn_of_key
 from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
 from replidict.operations.queues import adopting
 from replidict.operations.read_set import ReadSet
+from replidict.operations.remote_read_set import RemoteReadSet
 from replidict.operations.value_codec import Typing, ValueCodec
 from replidict.options import Seconds
 
@@ -170,9 +172,8 @@ class Commit:
         else:
             nothing = self._prepared(cmd.Transact([], []), fence)
             what = "what this transaction increments"
-            found, _ = yield from write_if_unchanged(
-                waiter, lambda: (self._prepared(self._with_sums(asked), fence), None), nothing, what, seconds
-            )
+            look = partial(self._with_sums, waiter, asked, fence, seconds)
+            found, _ = yield from write_if_unchanged(waiter, look, nothing, what, seconds)
         if isinstance(found, list):
             raise conflict([self._keyspace.decode(key) for key in found])
         if isinstance(found, bytes):
@@ -182,11 +183,15 @@ class Commit:
         assert isinstance(found, int)
         return found
 
-    def _with_sums(self, asked: cmd.Transact) -> cmd.Transact:
-        changed = self._keyspace.conflicts(asked)
+    def _with_sums(
+        self, waiter: Waiter, asked: cmd.Transact, fence: tuple[str, int] | None, seconds: float
+    ) -> Steps[tuple[Prepared, None]]:
+        keyspace = self._keyspace
+        changed = yield from keyspace.conflicts(waiter, asked, seconds)
         if changed is not None:
-            raise conflict([self._keyspace.decode(key) for key in changed])
-        return with_sums(asked, self._keyspace, self._codec.for_view(self._keyspace.whole))
+            raise conflict([keyspace.decode(key) for key in changed])
+        made = yield from with_sums(waiter, asked, keyspace, self._codec.for_view(keyspace.whole), seconds)
+        return self._prepared(made, fence), None
 
     def operation(self) -> tuple[cmd.Transact, int]:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
@@ -245,7 +250,8 @@ class TransactionState:
         """Raises the error that stopped the node, if it has stopped."""
         self.copy, self.keyspace = copy, keyspace.whole
         self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Typing(Any))
-        self.reads, self.writes = ReadSet(self.keyspace), OwnWrites()
+        self.reads = ReadSet(self.keyspace) if copy.prefixes is None else RemoteReadSet(copy, self.keyspace)
+        self.writes = OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
         self.entries: list[cmd.Append | cmd.PutJob] = []

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Collection, Hashable
+from contextlib import suppress
+from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 from typing_extensions import override
 
 from replidict.api.core import DictCore, K, Unpicklable, V
-from replidict.copy.reads import confirm
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Answer
+from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
+from replidict.copy.reads import QueryRead, confirm
 from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.errors import (
@@ -43,6 +48,9 @@ Given = TypeVar("Given")
 
 _State: TypeAlias = Collection[tuple[Hashable, Item]]
 
+
+ANSWER_TIME = 1.0
+"""How long a node that works may take to answer a query, in seconds."""
 
 ANY: Final[Any] = type("ANY", (), {"__repr__": lambda self: "ANY", "__slots__": ()})()
 """The default for the argument `key` of `watch`: watch every key."""
@@ -122,16 +130,6 @@ class Reader(Generic[Given]):
         if after > newest():
             confirm(self._copy.reads, lambda: after > newest(), ahead)
 
-    def _begin(self, interest: Interest) -> None:
-        """Start at the next change."""
-        history = self._copy.history
-        while True:
-            try:
-                self.cursor = Cursor(history, interest, self._wake, history.newest)
-                return
-            except HistoryLost:
-                pass  # the history has already dropped changes after `newest`: try again
-
     @property
     def position(self) -> int:
         """The revision or entry number from which a new reader could resume."""
@@ -157,6 +155,14 @@ class Reader(Generic[Given]):
         if seconds != 0 and in_node_thread():
             raise waits_for_itself(ReplidictError, "there is nothing to read yet, and this call did not wait")
         return (yield seconds)
+
+
+def wait_for_node(copy: DictCopy, seconds: float | None) -> Steps[bool]:
+    """Like `Reader.wait`, for a reader of a partial copy that has sent a query. A full copy would have the answer at
+    once, so even a caller without time gives a node that seems to work the time to answer."""
+    if seconds is not None and seconds < ANSWER_TIME and copy.status().leader is not None:
+        seconds = ANSWER_TIME
+    return (yield seconds)
 
 
 class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
@@ -188,6 +194,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._awaits_data = False  # whether the snapshot has to wait until a new member has the cluster's data
         self._looking: Call[None] | None = None
         """The pending call of `look`, or None."""
+        self._fetching: QueryRead | None = None
+        """The query for a snapshot of keys that are not copied, while it is unanswered."""
         self._state: tuple[int, _State] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
@@ -195,13 +203,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if after is not None:
             self._check_if_ahead(after, lambda: self._copy.revision)
             try:
-                self.cursor = Cursor(self._copy.history, interest, wake, after)
+                self.cursor = self._copy.cursor(interest, wake, after)
                 return
             except HistoryLost:
                 if not resync:
                     raise
                 self.wants_state, self._read_up_to = True, after
-        self._begin(interest)
+        self.cursor = self._copy.cursor(interest, wake)
 
     @property
     def position(self) -> int:
@@ -214,7 +222,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if self._state is None and not self.wants_state:
             try:
                 if self._reached is not None:
-                    raise from_elsewhere(self.cursor.revision, self._reached, self._copy.history)
+                    raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
                 found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
@@ -240,6 +248,12 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return (yield from super().wait(seconds))
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
+        if (fetching := self._fetching) is not None:
+            is_woken = fetching.answered or (yield from wait_for_node(self._copy, seconds))
+            if fetching.answered:
+                self._fetching = None
+                self._use_fetched(fetching.take())
+            return is_woken
         looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
         # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
         if not looking.done() and not (yield None if self._copy.is_readable else seconds):
@@ -263,12 +277,38 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             self._awaits_data = True
             confirm(self._copy.reads, lambda: True, self._on_data)
             return
-        revision, found = self._copy.revision, self._keyspace.snapshot(self._interest.key)
+        interest = self._interest
+        if self._copy.copies(interest.prefix if interest.key is None else next(iter(interest.key))):
+            self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key))
+        elif self._fetching is None:
+            prefix = None if interest.prefix is None else pack_text(interest.prefix)
+            query = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
+            self._fetching = QueryRead(self._wake, query)
+            self._copy.reads.submit(self._fetching)
+
+    def _use_fetched(self, answer: Answer) -> None:
+        rows = sorted(answer.rows, key=attrgetter("position"))
+        with suppress(HistoryLost):  # the changes after the snapshot were dropped meanwhile, so take another one
+            self._use_state(answer.revision, [(canonical_key(row.key), row) for row in rows])
+
+    def _use_state(self, revision: int, found: _State) -> None:
         if self._read_up_to is None:
             self._read_up_to = self.cursor.revision
         self.cursor.restart(revision)
         self._state = revision, found
         self.wants_state = False
+
+    def check_start(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Raise `HistoryLost`, or with `resync` ask for a snapshot, if the node of a partial copy no longer has the
+        changes after the revision at which this watch begins."""
+        if self._copy.prefixes is not None and not self.wants_state and self.position < self._copy.revision:
+            yield from waiter.ask(NOTHING_BUT_ORDER, seconds)
+            try:
+                self.cursor.read()
+            except HistoryLost:
+                if not self._resync:
+                    raise
+                self.wants_state = True
 
     def _on_data(self) -> None:
         self._awaits_data = False
@@ -285,6 +325,12 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             change.revision,
         )
 
+    def _is_outdated(self, key: K, item: Item, revision: int) -> bool:
+        """Whether a key has changed since the snapshot at this revision."""
+        if self._keyspace.query_for(key) is None:
+            return self._keyspace.peek(key) != item.value
+        return self.cursor.history.has_changed(item.key, revision)
+
     def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
         events = []
         for where, item in items:
@@ -295,7 +341,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 except DecodingError:
                     if self._resync:
                         self._state, self.wants_state = None, True
-                        if self._keyspace.peek(key) != item.value:
+                        if self._is_outdated(key, item, revision):
                             return None
                     raise
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
@@ -314,7 +360,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
         raise ValueError("watch() takes a key or prefix=, not both")
     keyspace.full_key(key)  # raises if a sub-dict can't have this key
     encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
-    return Interest(key=frozenset((canonical_key(encoded),))), f"the key {brief(key)}"
+    return Interest(frozenset((canonical_key(encoded),)), encoded=encoded), f"the key {brief(key)}"
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
@@ -447,7 +493,9 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
         super().__init__(core, ThreadWaiter(core.copy))
         self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
-            # If a new member is still waiting for its data at the deadline, `next` takes the snapshot.
+            if after is not None:
+                core.run(self._reader.check_start, core.timeout)
+            # If the data has not arrived by the deadline, `next` takes the snapshot.
             deadline = core.copy.clock() + core.timeout
             while self._reader.wants_state:
                 core.copy.await_copy()

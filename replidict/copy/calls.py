@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from replidict.copy.dict_copy import DictCopy
@@ -82,19 +80,27 @@ def still_expiring(seconds: float) -> ReadTimeout:
     )
 
 
-def submit_read(copy: DictCopy, done: Callable[[], object], seconds: float, applied: bool = False) -> Read:
-    """Submit a linearizable read whose caller waits for up to `seconds`. `applied` has the same meaning as for
-    `Read`.
+def not_answered(copy: DictCopy, seconds: float) -> ReadTimeout:
+    """Return the error for a plain read of keys that are not copied, if no node has answered in time."""
+    why = blame_pause(seconds, "timeout=") or f"check {copy.needed}"
+    return ReadTimeout(
+        f"this process doesn't copy what was to be read, and no node answered within {rounded(seconds)} s: {why}. Only "
+        "the prefixes in copy= can be read without a node"
+    )
+
+
+def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
+    """Submit a linearizable read whose caller waits for up to `seconds`.
 
     If callers in this process have given up on writes that may still be applied, the read first waits for a write that
     changes nothing. The writes of a process are applied in order, so by then each abandoned write either has been
     applied or never will be.
     """
-    read, proposals = Read(done, applied), copy.proposals
+    proposals = copy.proposals
     doubt = proposals.doubt
     if doubt is proposals.settled:
         copy.reads.submit(read)
-        return read
+        return
 
     def answered() -> None:
         if isinstance(nothing.error, NotCommitted):
@@ -106,7 +112,6 @@ def submit_read(copy: DictCopy, done: Callable[[], object], seconds: float, appl
     nothing = Write(NOTHING.operation, NOTHING.size, answered)
     proposals.submit(nothing)
     proposals.expire(nothing, seconds)
-    return read
 
 
 def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:

@@ -6,22 +6,30 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from threading import get_ident
 from typing import Any, TypeVar
 
+from replidict.copy.effects import Row
 from replidict.copy.interfaces import ClusterTime, Consensus, Level
-from replidict.copy.leases import HeldLeases
-from replidict.copy.locks import LockRequests
+from replidict.copy.leases import HeldLeases, do_nothing
+from replidict.copy.locks import LockRequests, holders_in, infos_of
 from replidict.copy.proposals import Proposals
 from replidict.copy.reads import Reads
 from replidict.copy.statistics import Statistics
-from replidict.copy.watch_history import History
-from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, raise_copy, waits_for_itself
-from replidict.machine.locks import Ticket
-from replidict.machine.outcomes import Changes, Outcome
-from replidict.machine.queues import Series
+from replidict.copy.watch_history import Cursor, History, Interest
+from replidict.errors import (
+    HistoryLost,
+    ReadTimeout,
+    RemovedError,
+    ReplidictError,
+    StorageError,
+    raise_copy,
+    waits_for_itself,
+)
+from replidict.machine.outcomes import Changes, Item, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.runtime.gil_monitor import GilMonitor
@@ -89,6 +97,13 @@ class DictCopy(ABC):
 
     clock: Callable[[], float]
     """The clock that callers use for their timeouts, in seconds."""
+
+    prefixes: tuple[str, ...] | None = None
+    """The prefixes of the keys that this copy has, or None if it has all keys. Until the copy is readable, they may
+    still change to None (see `PartialCopy`)."""
+
+    may_be_partial = False
+    """Whether `prefixes` is ever anything but None."""
 
     timeout = 10.0
     """How long a plain read waits for the copy to become readable, in seconds."""
@@ -186,10 +201,9 @@ class DictCopy(ABC):
         return self.call_and_wait(function)
 
     def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
-        """Return the holders of one lock, or of all locks, as soon as the copy may be read. This doesn't wait for the
-        node's thread, because `AsyncDict` calls it in the event loop."""
+        """Return the holders of one lock, or of all locks, as soon as the copy may be read. It must have all keys."""
         self.await_copy()
-        return self.locks.infos(self.cluster_clock.now(), name)
+        return infos_of(holders_in(self.machine, name), self.cluster_clock.now())
 
     def copy_timeout(self, seconds: float) -> ReplidictError:
         """Return the error for a read that has waited too long for the copy."""
@@ -248,13 +262,18 @@ class DictCopy(ABC):
         """The revision of the last change that readers can see."""
         return self.machine.shown_revision
 
+    def copies(self, text: object) -> bool:
+        """Whether this copy has the given key if it exists, or all keys with the given prefix."""
+        prefixes = self.prefixes
+        return prefixes is None or (isinstance(text, str) and text.startswith(prefixes))
+
     def is_fully_labelled(self) -> bool:
         """Whether every value of a custom codec has a label (see `machine.custom_codec`)."""
         return self.machine.is_fully_labelled()
 
     def is_lease_open(self, lease: int) -> bool:
         """Whether the lease with this id has been granted, and has not ended."""
-        return lease in self.machine.coordination.leases.open
+        return lease in self.machine.coordination.clock.leases.entries
 
     def lease_has_keys(self, lease: int) -> bool:
         """Whether any key is attached to the lease with this id. Only the node's thread may call this."""
@@ -265,24 +284,36 @@ class DictCopy(ABC):
         """The names of the locks that are held or waited for."""
         return self.machine.coordination.locks.by_name.keys()
 
-    def holders_of(self, name: str) -> list[Ticket]:
-        """Return the holders of a lock."""
-        lock = self.machine.coordination.locks.by_name.get(name)
-        return [] if lock is None else list(lock.holders.values())
+    def deadline_of(self, row: Item) -> int | None:
+        """Return when a key expires that was read from a partial copy or through its node, or None if it never does."""
+        assert isinstance(row, Row)
+        of_lease = None if row.lease is None else self.machine.coordination.clock.leases.get(row.lease)
+        return min((each for each in (row.deadline, of_lease) if each is not None), default=None)
 
-    def series(self, prefix: str) -> Series | None:
-        """Return the numbering of the stream or queue with this prefix, or None if there is none."""
-        return self.machine.coordination.queues.series.get(prefix)
+    @property
+    def known_series(self) -> Collection[str]:
+        """The prefixes of streams and queues that are known to exist."""
+        return self.machine.coordination.queues.series
 
-    def queue_length(self, prefix: str) -> int | None:
-        """Return how many jobs of a queue are waiting, delayed or running, or None if there is no such queue."""
-        queues = self.machine.coordination.queues
-        return queues.count(prefix) if prefix in queues.series else None
+    def note_series(self, prefix: str) -> None:  # noqa: B027 -- a full copy knows them all
+        """Remember that the node has a stream or queue with this prefix."""
 
-    def job_counts(self, under: str) -> dict[str, tuple[int, int, int, int]]:
-        """Return the number of jobs in each state, for each queue whose prefix begins with `under`."""
-        indexes = self.machine.coordination.queues.indexes.copy()
-        return {prefix: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)}
+    def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
+        """Open a cursor for the changes after a revision, or after the last one that readers can see. Raises
+        `HistoryLost` if it is already known that they were dropped."""
+        while after is None:
+            with suppress(HistoryLost):  # raised if the history has just dropped changes after `newest`
+                return Cursor(self.history, interest, wake, self.history.newest)
+        return Cursor(self.history, interest, wake, after)
+
+    def last_read(self, key: bytes) -> bytes | None:
+        """Return the value that an encoded key had when it was read through the node, if that was recently. It may be
+        outdated, so it is only good for warnings."""
+        return None
+
+    def pin(self, key: bytes) -> Callable[[], object]:
+        """Keep this encoded key in the copy, as of the next write, until the returned function is called."""
+        return do_nothing
 
     def has_job(self, request: int) -> bool:
         """Whether a worker's request holds a job."""

@@ -24,19 +24,19 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
+from functools import partial
 from types import MethodType
 from typing import Any, NamedTuple
 
-import msgspec
 from typing_extensions import override
 
+from replidict.copy.effects import GivenJob, Holder, Standing
 from replidict.copy.interfaces import Consensus
 from replidict.copy.key_ranges import PAUSES
 from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
 from replidict.copy.proposals import Proposals, Write, result_of
 from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
-from replidict.machine.outcomes import Item
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import pause
@@ -144,21 +144,13 @@ class LockRequest:
         """Return the operation that ends the request."""
         return cmd.ReleaseLock(self.name, self.number)
 
-    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
-        """Return two values: the token of this request, or None if it has not been granted; and whether the request is
-        waiting in the queue."""
-        lock = machine.coordination.locks.by_name.get(self.name)
-        ticket = None if lock is None else lock.holders.get(self.number)
-        return None if ticket is None else ticket.token, lock is not None and self.number in lock.queue
+    @property
+    def lock_name(self) -> str | None:
+        """The name of the lock, or None if this is a request for a job."""
+        return self.name
 
-
-class GivenJob(msgspec.Struct, frozen=True, gc=False):
-    """A job, as it was when its request was granted."""
-
-    number: int
-    key: str
-    item: Item
-    attempts: int
+    def learn(self, standing: Standing) -> None:
+        """Take over the details of the request's standing."""
 
 
 class JobRequest(LockRequest):
@@ -190,22 +182,55 @@ class JobRequest(LockRequest):
         assert isinstance(asked, cmd.TakeLimitedJob)
         return cmd.StartJob(self.number, asked.max_attempts, asked.limit_ms)
 
+    @property
     @override
-    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
-        queues = machine.coordination.queues
-        position = queues.held.get(self.number)
-        if position is None:
-            if self.number in queues.taken_away:
-                self.taken, self.finishing = queues.taken_away[self.number], False
-            return None, self.number in queues.waiting
-        if self.job is None:
-            job = queues.jobs[position]
-            if job.reserved:
-                self.reserved = True
-                return None, True
-            key = key_of(job.prefix, job.number)
-            self.job = GivenJob(job.number, key, machine.items[key], job.attempts)
-        return self.number, False
+    def lock_name(self) -> None:
+        return None
+
+    @override
+    def learn(self, standing: Standing) -> None:
+        if standing.taken_away is not None:
+            self.taken, self.finishing = standing.taken_away, False
+        self.job, self.reserved = self.job or standing.job, self.reserved or standing.reserved
+
+
+def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> Standing:
+    """Return the standing of a request for a lock or, if `lock_name` is None, for a job."""
+    if lock_name is not None:
+        lock = machine.coordination.locks.by_name.get(lock_name)
+        ticket = None if lock is None else lock.holders.get(request)
+        return Standing(request, None if ticket is None else ticket.token, lock is not None and request in lock.queue)
+    queues = machine.coordination.queues
+    position = queues.held.get(request)
+    if position is None:
+        return Standing(request, waits=request in queues.waiting, taken_away=queues.taken_away.get(request))
+    job = queues.jobs[position]
+    if job.reserved:
+        return Standing(request, waits=True, reserved=True)
+    key = key_of(job.prefix, job.number)
+    return Standing(request, request, job=GivenJob(job.number, key, machine.items[key], job.attempts))
+
+
+def holders_in(machine: StateMachine, name: str | None) -> list[Holder]:
+    """Return the holders of the lock `name`, or of all locks, sorted by the name of the lock and by token. Any thread
+    may call this."""
+    locks = machine.coordination.locks.by_name
+    for _ in range(PAUSES):
+        records = [(each, locks.get(each)) for each in (sorted(locks) if name is None else [name])]
+        held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
+        if all(tickets for *_, tickets in held) or in_node_thread():
+            break
+        pause()  # the node's thread is in the middle of handing a lock to its next holder
+    return [(each, ticket, len(lock.queue)) for each, lock, tickets in held for ticket in tickets]
+
+
+def infos_of(holders: Iterable[Holder], now: int) -> tuple[LockInfo, ...]:
+    """Describe holders for the program. `now` is the cluster's time."""
+    offset = time.time() - now / 1000
+    return tuple(
+        LockInfo(name, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, waiting)
+        for name, ticket, waiting in holders
+    )
 
 
 def holder_at(address: str) -> str:
@@ -220,6 +245,8 @@ class LockRequests:
     def __init__(self, consensus: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
         self._consensus, self._machine, self._proposals, self._leases = consensus, machine, proposals, leases
         self._requests: dict[int, LockRequest] = {}
+        self.standing_of: Callable[[int, str | None], Standing] = partial(standing_in, machine)
+        """Looks up a request, as `standing_in` does. A partial copy replaces this function."""
         self.dropped: deque[_Owner] = deque()
         """The owners that were garbage-collected before their locks were released."""
         self.lines: dict[str, Any] = {}
@@ -249,6 +276,11 @@ class LockRequests:
     def asked(self) -> bool:
         """Whether this process holds or waits for any lock."""
         return bool(self._requests)
+
+    @property
+    def open(self) -> list[tuple[int, str | None]]:
+        """The number and the `lock_name` of each request that has not ended."""
+        return [(request.number, request.lock_name) for request in list(self._requests.values())]
 
     def withdraw(self, request: LockRequest) -> None:
         """Withdraw a request, whatever its state (rule 2)."""
@@ -345,23 +377,6 @@ class LockRequests:
             _run_lost_callbacks(request)
             request.woken()
 
-    def infos(self, now: int, name: str | None = None) -> tuple[LockInfo, ...]:
-        """Return the holders of the lock `name`, or of all locks in the cluster, sorted by the name of the lock and by
-        token. `now` is the cluster's time."""
-        offset = time.time() - now / 1000
-        locks = self._machine.coordination.locks.by_name
-        for _ in range(PAUSES):
-            records = [(each, locks.get(each)) for each in (sorted(locks) if name is None else [name])]
-            held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
-            if all(tickets for *_, tickets in held) or in_node_thread():
-                break
-            pause()  # the node's thread is in the middle of handing a lock to its next holder
-        return tuple(
-            LockInfo(each, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, len(lock.queue))
-            for each, lock, tickets in held
-            for ticket in tickets
-        )
-
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
@@ -419,7 +434,9 @@ class LockRequests:
         state = request.answer
         if request.over or (state is not HELD and state is not WAITING):
             return
-        token, waits = request.lookup(self._machine)
+        standing = self.standing_of(request.number, request.lock_name)
+        request.learn(standing)
+        token, waits = standing.token, standing.waits
         if token is not None:
             if state is WAITING:
                 request.token, request.answer = token, HELD

@@ -24,7 +24,9 @@ from functools import partial
 from itertools import count
 from math import inf
 
+from replidict.copy.effects import Answer, Row
 from replidict.copy.interfaces import Consensus
+from replidict.copy.queries import Query
 from replidict.errors import ReplidictError, raise_copy
 from replidict.machine.coordination import CoordinationState
 
@@ -50,6 +52,26 @@ class Read:
         """Let the read continue, or make it fail with `error`."""
         self.error, self.answered = error, True
         self.done()
+
+
+class QueryRead(Read):
+    """A read that the node answers, for a process that doesn't have the keys. Only a `PartialCopy` accepts it."""
+
+    __slots__ = ("linearizable", "query", "result", "rows")
+
+    result: Answer
+
+    def __init__(self, done: Callable[[], object], query: Query, linearizable: bool = False) -> None:
+        super().__init__(done)
+        self.query, self.linearizable = query, linearizable
+        self.rows: list[Row] = []
+        """The rows that have arrived ahead of the answer."""
+
+    def take(self) -> Answer:
+        """Return the answer of a read that is done, or raise its error."""
+        if self.error is not None:
+            raise_copy(self.error)
+        return self.result
 
 
 def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> None:

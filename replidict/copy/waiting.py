@@ -22,9 +22,12 @@ from typing import TypeAlias, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
-from replidict.copy.calls import Prepared, given_up, is_current, not_current, still_expiring, submit_read
+from replidict.copy.calls import Prepared, given_up, is_current, not_answered, not_current, still_expiring, submit_read
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Answer
 from replidict.copy.proposals import Write
+from replidict.copy.queries import Query
+from replidict.copy.reads import QueryRead, Read
 from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
 from replidict.machine import commands as cmd
 from replidict.runtime.threads import WaitLock, in_node_thread
@@ -89,7 +92,8 @@ class Waiter(ABC):
         if not is_current(copy):
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this read can't be confirmed to be up to date")
-            read = submit_read(copy, self.wake, seconds, applied)
+            read = Read(self.wake, applied)
+            submit_read(copy, read, seconds)
             try:
                 woken = yield seconds
                 while woken and not read.answered:
@@ -104,6 +108,17 @@ class Waiter(ABC):
                 raise_copy(read.error)
         if not copy.is_readable:
             yield from self.until_readable(max(deadline - copy.clock(), 0.0))
+
+    def ask(self, query: Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
+        """Send a query to the node of a partial copy, and return the answer."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "this process doesn't copy what was to be read")
+        read = QueryRead(self.wake, query, linearizable)
+        if linearizable:
+            submit_read(self.copy, read, seconds)
+        else:
+            self.copy.reads.submit(read)
+        return (yield from answer_of(self.copy, read, seconds))
 
     def until_readable(self, seconds: float) -> Steps[None]:
         """Wait until the node's copy can be read, for at most `seconds`. Raises the same errors as
@@ -134,6 +149,21 @@ class Waiter(ABC):
                 f"be empty or incomplete. If the dict is large, call wait_ready() with more time. Otherwise check "
                 f"{self.copy.needed}"
             ) from error
+
+
+def answer_of(copy: DictCopy, read: QueryRead, seconds: float) -> Steps[Answer]:
+    """Wait for the answer to a query. Raises `ReadTimeout` if nothing of it arrives for `seconds`."""
+    deadline, rows = copy.clock() + seconds, 0
+    try:
+        while not read.answered:
+            if (yield max(deadline - copy.clock(), 0.0)) or read.answered:
+                continue
+            if len(read.rows) == rows:
+                raise (not_current if read.linearizable else not_answered)(copy, seconds)
+            deadline, rows = copy.clock() + seconds, len(read.rows)
+    finally:
+        read.abandoned = True
+    return read.take()
 
 
 class Pending:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -45,6 +45,9 @@ class Interest:
 
     prefix: str | None = None
 
+    encoded: bytes | None = None
+    """The encoded key, for a watch that a node has to be told of."""
+
     def covers(self, key: Hashable) -> bool:
         """Whether the watcher wants changes to a key. `key` is the place of that key."""
         if self.key is not None:
@@ -52,7 +55,16 @@ class Interest:
         return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
 
 
-Cursors: TypeAlias = dict["Cursor", None]
+class Watcher(Protocol):
+    """A `Cursor` or a `Tap`."""
+
+    interest: Interest
+    wake: Callable[[], object]
+    closed: bool
+    first: int | None
+
+
+Cursors: TypeAlias = dict[Watcher, None]
 """An ordered set, so that a simulation wakes its watchers in the same order each time."""
 
 
@@ -61,17 +73,17 @@ class Waiters:
     """The open cursors of one node, and an index of those that are waiting for changes."""
 
     opened: Cursors = field(default_factory=dict)
-    queue: deque[Cursor] = field(default_factory=deque)
+    queue: deque[Watcher] = field(default_factory=deque)
     """Cursors that were armed or closed since the last call to `settle`."""
     _of_all: dict[None, Cursors] = field(default_factory=dict)  # watchers of all changes; the only key is None
     _of_key: dict[Hashable, Cursors] = field(default_factory=dict)
     _of_prefix: dict[str, Cursors] = field(default_factory=dict)
     _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
-    _found: list[Cursor] = field(default_factory=list)
+    _found: list[Watcher] = field(default_factory=list)
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def arm(self, waiter: Cursor) -> None:
+    def arm(self, waiter: Watcher) -> None:
         """Register a cursor to be woken by the next matching change. The caller must then check for changes again, or
         it may miss some."""
         self.queue.append(waiter)
@@ -194,6 +206,8 @@ class History:
         """Three revisions. The history contains the changes after `oldest`, up to and including `newest`. All watchers
         affected by changes up to `announced` have been woken, or will be at the end of this step."""
         self.waiters = Waiters()
+        self.copying = 0
+        """How many of the open taps are not watches."""
         self._machine = machine
         self._most_entries, self._most_bytes = most_entries, most_bytes
         self._pieces: dict[int, _Piece] = {}  # by number
@@ -205,7 +219,7 @@ class History:
     @property
     def watchers(self) -> int:
         """The number of open watches."""
-        return len(self.waiters.opened)
+        return len(self.waiters.opened) - self.copying
 
     def piece(self, number: int) -> Sequence[KeyChange]:
         """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
@@ -223,6 +237,15 @@ class History:
 
         return first + bisect_right(range(first, self.end), revision, key=last_revision)
 
+    def has_changed(self, key: bytes, after: int) -> bool:
+        """Whether the history has a change to an encoded key after this revision."""
+        pieces = map(self.piece, range(self.find(after), self.end))
+        return any(change.key == key and change.revision > after for piece in pieces for change in piece)
+
+    def lost(self, revision: int) -> HistoryLost:
+        """Return the error for a reader at this revision, whose next changes were dropped."""
+        return lost_history(revision, self.oldest, self.newest)
+
     # -- the node's thread --------------------------------------------------------------------------------------------
 
     def follow(self) -> None:
@@ -236,10 +259,10 @@ class History:
                 self._announce_loss()
                 changes = changes[1:]
             if changes:
-                self._keep(changes if type(changes) is Removal else tuple(changes))
+                self.keep(changes if type(changes) is Removal else tuple(changes))
         self.newest = self.announced = revision
 
-    def _keep(self, changes: Sequence[KeyChange]) -> None:
+    def keep(self, changes: Sequence[KeyChange]) -> None:
         """Add changes as one or more pieces, and find the affected watchers."""
         size = PIECE_BYTES + CHANGE_BYTES * len(changes)
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
@@ -253,7 +276,7 @@ class History:
         if len(changes) > self._most_entries or size > self._most_bytes:
             if changes[0].revision != changes[-1].revision:
                 for _, command in groupby(changes, attrgetter("revision")):
-                    self._keep(tuple(command))
+                    self.keep(tuple(command))
                 return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
@@ -333,7 +356,7 @@ class Cursor:
         number, and the cursor resets it to None."""
         self.closed = False
         """Whether the cursor was closed."""
-        self._history, self._process = history, process_id()
+        self.history, self._process = history, process_id()
         self._armed = False
         self._next: tuple[int, int] | None = (history.find(after), 0)
         """The piece and the item where the search continues, or None while the cursor is armed."""
@@ -355,7 +378,7 @@ class Cursor:
         while True:
             if self._next is None:
                 # Read `announced` first, because `follow` sets it last.
-                announced, first = self._history.announced, self.first
+                announced, first = self.history.announced, self.first
                 if first is None:
                     self.revision = max(self.revision, announced)
                     return None
@@ -372,9 +395,9 @@ class Cursor:
 
     def restart(self, revision: int) -> None:
         """Continue after this revision. Raises `HistoryLost` if later changes were dropped."""
-        first = self._history.find(revision)
+        first = self.history.find(revision)
         # Check after the search, because `_drop_first` updates `oldest` before it drops a piece.
-        if revision < self._history.oldest:
+        if revision < self.history.oldest:
             raise self._lost()
         self._look_ahead(revision, first, 0)
 
@@ -389,7 +412,7 @@ class Cursor:
 
     def _find_next(self, past: int, number: int, at: int) -> Found | None:
         """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
-        history, covers = self._history, self.interest.covers
+        history, covers = self.history, self.interest.covers
         while True:
             end = history.end
             while number < end:
@@ -413,23 +436,63 @@ class Cursor:
             self._armed = True
 
     def _lost(self) -> HistoryLost:
-        history = self._history
-        return HistoryLost(
-            f"this node no longer has all changes after revision {self.revision}, only those after {history.oldest} "
-            f"(it is at {history.newest}): begin with a snapshot, or watch with resync=True; "
-            "Options(history_entries=..., history_bytes=...) keep more",
-            history.oldest,
-            history.newest,
-        )
+        return self.history.lost(self.revision)
 
     def close(self) -> None:
         """Close the cursor, and wake its reader one last time. Idempotent, and safe in any thread, signal handler or
         finalizer."""
         if not self.closed:
             self.closed = True
-            self._history.waiters.opened.pop(self, None)
-            self._history.waiters.queue.append(self)
+            self.history.waiters.opened.pop(self, None)
+            self.history.waiters.queue.append(self)
             self.wake()
+
+
+class Tap:
+    """Like a `Cursor`, but for the node's thread, which passes the changes on to another process. It doesn't search the
+    pieces, so that its user can spread that work over several steps."""
+
+    def __init__(
+        self, history: History, interest: Interest, wake: Callable[[], object], after: int, *, is_watch: bool
+    ) -> None:
+        """`wake` is called when `take` has something new, but only after the first call of `take`."""
+        self.interest, self.wake, self.closed = interest, wake, False
+        self.revision = after
+        """The changes up to this revision were taken, or are not wanted."""
+        self.first: int | None = history.find(after) if after >= history.oldest else -1
+        self._history, self._is_watch = history, is_watch
+        history.waiters.opened[self] = None
+        history.copying += not is_watch
+
+    def take(self) -> range | None:
+        """Return the numbers of the pieces that may have new changes of interest, or None if some were dropped. In
+        either case, continue with the next change."""
+        history, first, after = self._history, self.first, self.revision
+        self.first, self.revision = None, max(after, history.newest)
+        history.waiters.arm(self)
+        if first is None:
+            return range(history.end, history.end)
+        if after < history.oldest and (first < 0 or (first < history.end and not history.piece(first))):
+            return None
+        return range(max(first, history.find(after)), history.end)
+
+    def close(self) -> None:
+        """Stop following the history."""
+        self.closed = True
+        del self._history.waiters.opened[self]
+        self._history.waiters.queue.append(self)
+        self._history.copying -= not self._is_watch
+
+
+def lost_history(revision: int, oldest: int, newest: int) -> HistoryLost:
+    """Return the error for a reader at `revision`, if the node only has the changes from `oldest` to `newest`."""
+    return HistoryLost(
+        f"this node no longer has all changes after revision {revision}, only those after {oldest} "
+        f"(it is at {newest}): begin with a snapshot, or watch with resync=True; "
+        "Options(history_entries=..., history_bytes=...) keep more",
+        oldest,
+        newest,
+    )
 
 
 def from_elsewhere(revision: int, reached: int, history: History) -> HistoryLost:

@@ -419,6 +419,17 @@ class KeyMap:
         self.key_index = None
         free(old)
 
+    def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
+        """Make changes that another map has made, as one change that leads to this revision."""
+        self.revision = revision
+        if changed:
+            self.show(changed, in_place=False)
+        self.settled = revision
+
+    def mirror_all(self, items: dict[Hashable, Item], revision: int) -> None:
+        """Like `mirror`, but replace all items."""
+        self._load_keys(items, revision, self.next_position)
+
     def take_events(self) -> list[Sequence[KeyChange]]:
         """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
         parts = [*self._earlier_events, self._events]
@@ -560,14 +571,14 @@ class KeyMap:
         self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
         self._events = []
 
-    def advance_index(self) -> None:
-        """Bring the index a step closer to being usable by `few_in`. A step costs about as much as a scan of all keys,
-        or less. A small map needs no index."""
+    def advance_index(self, most: int = ADVANCE_AT_ONCE) -> None:
+        """Bring the index up to `most` keys closer to being usable by `few_in`. A step costs about as much as a scan of
+        all keys, or less. A small map needs no index."""
         if len(self.items) > INDEX_COST**2:
             index = self.key_index
             if index is None:
                 index = self.key_index = KeyIndex(self.items)
-            index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
+            index.advance(self.items, min(len(self.items) // INDEX_COST, most))
 
     def few_in(self, keys: KeyRange) -> list[str] | None:
         """Return the keys of a range in insertion order, or None if a full scan would be faster."""

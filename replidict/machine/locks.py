@@ -76,6 +76,8 @@ class LockTable:
         self.by_name: dict[str, LockRecord] = {}
         self.token = 0
         """The largest token so far."""
+        self.holders = self.waiters = 0
+        """How many requests hold a lock, and how many wait for one."""
         self._of_lease: dict[int, dict[int, str]] = {}  # `_of_lease[lease][request]` is the name of the lock
         self._clock, self._dirty, self._requests = clock, dirty, requests
 
@@ -90,6 +92,7 @@ class LockTable:
         request = ticket.request
         if request not in lock.holders and request not in lock.queue:
             lock.queue[request] = ticket
+            self.waiters += 1
             self._of_lease.setdefault(ticket.lease, {})[request] = name
             self._settle(name, lock)
         if request in lock.holders:
@@ -141,6 +144,8 @@ class LockTable:
             self._settle(name, self.by_name[name])
 
     def _leave(self, lock: LockRecord, request: int) -> None:
+        self.holders -= request in lock.holders
+        self.waiters -= request in lock.queue
         ticket = lock.holders.pop(request, None) or lock.queue.pop(request)
         del self._of_lease[ticket.lease][request]
         self._requests.append(request)
@@ -151,20 +156,11 @@ class LockTable:
             self._dirty.add("token")
             ticket.token, ticket.since = self.token, self._clock.now
             lock.holders[ticket.request] = ticket
+            self.holders, self.waiters = self.holders + 1, self.waiters - 1
             self._requests.append(ticket.request)
         if not lock.holders:
             del self.by_name[name]
         self._dirty.add(f"lock:{name}")
-
-    @property
-    def holders(self) -> int:
-        """The number of holders. Thread-safe."""
-        return sum(len(lock.holders) for lock in list(self.by_name.values()))
-
-    @property
-    def waiters(self) -> int:
-        """The number of waiting requests. Thread-safe."""
-        return sum(len(lock.queue) for lock in list(self.by_name.values()))
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -182,6 +178,7 @@ class LockTable:
             row = msgspec.msgpack.decode(data, type=_LockRow)
             holders, queue = ({ticket.request: ticket for ticket in each} for each in (row.holders, row.queue))
             self.by_name[name] = LockRecord(row.permits, holders, queue)
+            self.holders, self.waiters = self.holders + len(holders), self.waiters + len(queue)
             for ticket in (*row.holders, *row.queue):
                 self._of_lease.setdefault(ticket.lease, {})[ticket.request] = name
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias, overload
 
@@ -178,6 +178,8 @@ class Changes(msgspec.Struct):
     """The number of named rows afterwards."""
     requests: tuple[int, ...] = ()
     """The requests for locks and jobs that were granted or have ended."""
+    retimed: tuple[Hashable, ...] = ()
+    """The keys whose deadline has changed without a new value. `absorb` ignores them."""
     cleared: bool = False
     """Whether all keys were removed before the changes in `rows`."""
     bytes: int = 0

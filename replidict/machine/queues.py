@@ -431,7 +431,7 @@ class QueueTable:
         must not finish it. So the job is handed out again."""
         job = self.jobs.get(position)
         if job is not None and job.request and not job.reserved and self.has_level_4:
-            self._note_loss(job.request, OVERWRITTEN)
+            self.note_loss(job.request, OVERWRITTEN)
             self.give_back(job.request, 0, count=False)
 
     def check_has(self, request: int, position: int | None) -> None:
@@ -446,7 +446,7 @@ class QueueTable:
         index = self.indexes[job.prefix]
         if job.request:
             if not finished:
-                self._note_loss(job.request, REMOVED)
+                self.note_loss(job.request, REMOVED)
             self._release(position, job)
         elif job.due:
             self._clock.jobs.set(position, None)
@@ -492,7 +492,7 @@ class QueueTable:
             if job is None:
                 continue
             if job.request:
-                self._note_loss(job.request, TOO_SLOW)
+                self.note_loss(job.request, TOO_SLOW)
                 self._end(job.request, None, OUT_OF_TIME)
             else:
                 self._clock.jobs.set(position, None)
@@ -619,7 +619,8 @@ class QueueTable:
         job.due = job.request = job.lease = job.max_attempts = 0
         job.reserved = False
 
-    def _note_loss(self, request: int, reason: str) -> None:
+    def note_loss(self, request: int, reason: str) -> None:
+        """Remember why a request has lost its job."""
         self.taken_away[request] = reason
         if len(self.taken_away) > REASONS_KEPT:
             self.taken_away.popitem(last=False)

@@ -14,7 +14,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -48,6 +48,9 @@ from replidict.runtime.long_work import paced
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
+
+SETTINGS = ("level", term_ids.ROW, "fully_labelled")
+"""The system rows that even a copy without any keys needs."""
 
 
 class LoadedState:
@@ -91,7 +94,9 @@ class StateMachine(KeyMap):
         """The last index for which the digest was computed, and the digest."""
         self._codec = codec
         self._fully_labelled = False
-        self._hidden: list[Hashable] = []  # the keys that are hidden from readers, because a `Tick` will remove them
+        self.hidden: list[Hashable] = []
+        """The keys that are hidden from readers, because a `Tick` will remove them."""
+        self._retimed: list[Hashable] = []
         self._too_many_due = (0, 0)  # the index and time for which `hide_expired` last found more than a piece
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
@@ -107,16 +112,20 @@ class StateMachine(KeyMap):
         self._show_hidden()
         self._load_keys(state.items, state.revision, state.next_position)
         self.sessions, self.system_rows = state.sessions, state.system_rows
-        self.level = _LEVEL.decode(self.system_rows["level"]) if "level" in self.system_rows else 1
-        self.term_ids = term_ids.TermIds(self.system_rows.get(term_ids.ROW))
-        self._fully_labelled = "fully_labelled" in self.system_rows
-        self.coordination.use_level(self.level)
+        self.use_settings(self.system_rows)
         self.coordination.load(self.system_rows, self.items)
         self.applied_index = state.index
         self._changes = Changes()
         self.take_events()
         self._digest = state.hashes
         self.digest()
+
+    def use_settings(self, rows: Mapping[str, bytes]) -> None:
+        """Take over the `SETTINGS` among these system rows."""
+        self.level = _LEVEL.decode(rows["level"]) if "level" in rows else 1
+        self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
+        self._fully_labelled = "fully_labelled" in rows
+        self.coordination.use_level(self.level)
 
     def skip_to(self, revision: int) -> None:
         """Set the revision. The next change gets `revision + 1`. Call `take_changes` first."""
@@ -137,6 +146,8 @@ class StateMachine(KeyMap):
             coordination.queues.dirty_jobs.clear()
             coordination.requests.clear()
             coordination.changed_earlier.clear()
+        if self._retimed:
+            taken.retimed, self._retimed = tuple(self._retimed), []
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.system_rows)
         for name, data in paced(taken.system_rows.items()):
@@ -174,7 +185,7 @@ class StateMachine(KeyMap):
         Raises `StorageError` if that fails on this machine (rule 2). The state machine must not be used afterwards.
         """
         try:
-            if self._hidden and cmd.changes_state(command) and not cmd.is_tick(command):
+            if self.hidden and cmd.changes_state(command) and not cmd.is_tick(command):
                 # The `Tick` was lost when the leader changed. This entry may extend the ttl of a hidden key, so show
                 # them all again.
                 self._show_hidden()
@@ -225,14 +236,14 @@ class StateMachine(KeyMap):
                 self._too_many_due = (self.applied_index, milliseconds)
                 return False
             if keys:
-                self.hidden_by, self._hidden = milliseconds, keys
+                self.hidden_by, self.hidden = milliseconds, keys
                 self._note((key, self.items[key].key, False) for key in keys)
                 self.readable = Hiding(self.items, keys)
         return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
         """Make the hidden keys visible to readers again, unless they have been removed."""
-        keys, self._hidden, self.hidden_by = self._hidden, [], 0
+        keys, self.hidden, self.hidden_by = self.hidden, [], 0
         if type(self.readable) is Hiding:
             self.readable = self.items
         self._note((key, self.items[key].key, True) for key in keys if key in self.items)
@@ -444,6 +455,7 @@ class StateMachine(KeyMap):
             self.coordination.leases.detach(item.position)
         else:
             self.coordination.leases.expire(item.position, key, op.ttl_ms)
+        self._retimed.append(key)
         return True
 
 

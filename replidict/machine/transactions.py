@@ -149,11 +149,20 @@ def _summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]
 
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
     """Like `transact`, but first check the ranges that the transaction has read."""
-    if keys.revision != op.read_at:
-        ranges, seen = [each[0] for each in op.ranges], [each[1:] for each in op.ranges]
-        if _summaries_in(keys, ranges) != seen:
-            return conflicts(op, keys.items, keys.revision) or []
-    return transact(keys, op)
+    return transact(keys, op) if _has_ranges(keys, op) else conflicts(op, keys.items, keys.revision) or []
+
+
+def conflicts_under(keys: KeyMap, op: cmd.TransactUnder) -> list[bytes] | None:
+    """Like `conflicts`, but also check the ranges."""
+    changed = conflicts(op, keys.items, keys.revision)
+    return changed if changed is not None or _has_ranges(keys, op) else []
+
+
+def _has_ranges(keys: KeyMap, op: cmd.TransactUnder) -> bool:
+    """Whether the ranges are as the transaction has read them."""
+    if keys.revision == op.read_at or not op.ranges:
+        return True
+    return _summaries_in(keys, [each[0] for each in op.ranges]) == [each[1:] for each in op.ranges]
 
 
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from math import inf
 from pathlib import Path
 from threading import get_ident
-from typing import Any, NotRequired, TypedDict, Unpack
+from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 
 from typing_extensions import override
 
@@ -20,7 +20,8 @@ from replidict.copy.loop import LONGEST_PAUSE
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
-from replidict.machine.outcomes import Changes
+from replidict.machine.key_index import SORT_AT_ONCE
+from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
@@ -61,6 +62,19 @@ class EngineArguments(TypedDict):
     wall_clock: NotRequired[Callable[[], float]]
 
 
+class ApplyObserver(Protocol):
+    """Is told what a node applies, in the node's thread. The methods are those of `EngineListener`."""
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Called with the outcome of each applied entry that has one."""
+
+    def on_changes(self, changes: Changes) -> None:
+        """Called after applying entries that have changed system rows."""
+
+    def on_snapshot_installed(self) -> None:
+        """Called after the state was replaced by a snapshot."""
+
+
 class RaftNode(DictCopy, EngineListener):
     """One member of the cluster, with its store, state machine, Raft engine, writes and reads."""
 
@@ -98,6 +112,9 @@ class RaftNode(DictCopy, EngineListener):
         self.shrinker = Shrinker(store, self.engine.clock)
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
+        self.observers: tuple[ApplyObserver, ...] = ()
+        self.keeps_index = False
+        """Whether to keep the keys sorted, so that the few keys of a partial copy can be found at once."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = -inf
@@ -142,8 +159,16 @@ class RaftNode(DictCopy, EngineListener):
     # -- the engine's listener ----------------------------------------------------------------------------------------
 
     @override
+    def on_outcome(self, outcome: Outcome) -> None:
+        super().on_outcome(outcome)
+        for observer in self.observers:
+            observer.on_outcome(outcome)
+
+    @override
     def on_changes(self, changes: Changes) -> None:
         super().on_changes(changes)
+        for observer in self.observers:
+            observer.on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
         if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
@@ -153,6 +178,8 @@ class RaftNode(DictCopy, EngineListener):
         self.scrubber.restart_pass()
         self.cluster_clock.on_snapshot_installed()
         super().on_snapshot_installed()
+        for observer in self.observers:
+            observer.on_snapshot_installed()
 
     @override
     def before_sending(self) -> None:
@@ -170,7 +197,7 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def awaits_commit(self) -> bool:
-        return bool(self.history.waiters.opened or self.locks.asked)
+        return bool(self.history.watchers or self.locks.asked)
 
     @override
     def gil_wait(self) -> float:
@@ -327,6 +354,8 @@ class RaftNode(DictCopy, EngineListener):
             self.store.note_applied(engine.state.last_applied)
             self.scrubber.step()
             self.shrinker.step()
+            if self.keeps_index:
+                self._advance_index()
             self._timers_due = min(
                 engine.timers_due(),
                 self.cluster_clock.next_deadline(),
@@ -337,6 +366,12 @@ class RaftNode(DictCopy, EngineListener):
             )
         elif self.store.table.leftover:
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
+
+    def _advance_index(self) -> None:
+        machine = self.machine
+        machine.advance_index(SORT_AT_ONCE)
+        if machine.key_index is not None and machine.key_index.is_behind:
+            self.engine.needs_full_step = True
 
     @override
     def become_read_only(self, why: str) -> None:

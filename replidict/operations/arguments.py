@@ -81,6 +81,22 @@ def addresses_of(addresses: str | Strings) -> list[str]:
     return list(dict.fromkeys(checked_address(each, "addresses") for each in listed))
 
 
+def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
+    """Check the argument `copy`. Returns None for all keys, or the prefixes, none of which begins with another."""
+    if isinstance(copy, bool):
+        return None if copy else ()
+    listed = [copy] if isinstance(copy, str) or not isinstance(copy, Iterable) else list(copy)
+    if not all(isinstance(each, str) for each in listed):
+        raise ValueError(f"copy={brief(copy)}: must be True, False, or the prefixes to copy, such as ['flags/']")
+    prefixes: tuple[str, ...] = ()
+    for prefix in sorted(map(str.__str__, listed)):
+        if prefix.endswith("*"):
+            warn_caller(f"the prefix {brief(prefix)} in copy= is not a pattern: write {brief(prefix.rstrip('*'))}")
+        if not prefixes or not prefix.startswith(prefixes[-1]):
+            prefixes += (prefix,)
+    return None if "" in prefixes else prefixes
+
+
 def credentials_of(addresses: list[str], tls: TLS | None, secret: str | bytes | None, insecure: bool) -> Security:
     """Return the security settings of a process that connects to these addresses."""
     _check_insecure(insecure)

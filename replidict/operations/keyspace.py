@@ -1,46 +1,80 @@
 """`Keyspace`: the keys of a dict or a sub-dict. No other module adds or strips the prefix of a sub-dict.
 
 A *full key* is a key as the state machine stores it, with the prefix. All other keys here are the caller's.
+
+If the copy lacks what is to be read, a method gets it from the node: with `ask` or, if it is a generator, by waiting.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Hashable, Iterable, Mapping
-from typing import Any, Self
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from functools import partial
+from operator import attrgetter, itemgetter
+from typing import Any, Protocol, Self
 
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Answer
 from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order, with_deadline, with_deadlines
-from replidict.errors import EncodingError, brief
+from replidict.copy.queries import Count, Expected, Find, Last, Pairs, Query, pack_text
+from replidict.copy.waiting import Steps, Waiter, run
+from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
+from replidict.machine.equality import canonical_key, canonical_keys, find_key
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts, summary
+from replidict.operations.answers import answer_to, before_write, last_item
 from replidict.operations.arguments import Warned, encoded_key, found_key
 from replidict.options import Options
 
 
-class Keyspace:
-    """All keys of a copy or, with a prefix, only the str keys that begin with it."""
+class Asker(Protocol):
+    """Gets the answer to a query from the node of a partial copy, or raises an error if the caller can't wait."""
 
-    def __init__(self, copy: DictCopy, options: Options, prefix: str = "", warned: Warned | None = None) -> None:
+    def __call__(self, query: Query, seconds: float | None = None) -> Answer:
+        """`seconds` defaults to the dict's timeout."""
+
+
+class Keyspace:
+    """All keys of a dict or, with a prefix, only the str keys that begin with it."""
+
+    def __init__(
+        self, copy: DictCopy, options: Options, prefix: str = "", warned: Warned | None = None, ask: Asker | None = None
+    ) -> None:
+        """By default, `ask` blocks the calling thread."""
         self._copy, self.machine, self.options, self.prefix = copy, copy.machine, options, prefix
+        self._ask = ask
         self.warned = Warned() if warned is None else warned
         self.map = SubMap(copy.machine, prefix, self.warned) if prefix else copy.machine
-        """The items, by the caller's keys."""
+        """The items that are in memory, by the caller's keys."""
 
     def sub(self, prefix: str) -> Keyspace:
         """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
         if not isinstance(prefix, str) or not prefix:
             raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
-        return Keyspace(self._copy, self.options, self.full_prefix(prefix), self.warned)
+        return Keyspace(self._copy, self.options, self.full_prefix(prefix), self.warned, self._ask)
 
     @property
     def whole(self) -> Keyspace:
         """The keyspace of the whole dict."""
-        return Keyspace(self._copy, self.options, "", self.warned) if self.prefix else self
+        return Keyspace(self._copy, self.options, "", self.warned, self._ask) if self.prefix else self
+
+    def asking_with(self, ask: Asker) -> Keyspace:
+        """Return the same keyspace with another way to ask the node."""
+        return Keyspace(self._copy, self.options, self.prefix, self.warned, ask)
+
+    def ask(self, query: Query, seconds: float | None = None) -> Answer:
+        """Return the answer to a query: from the copy if it has all keys, and otherwise from the node."""
+        copy = self._copy
+        copy.await_copy(seconds)
+        if copy.prefixes is None:
+            return answer_to(copy, query)
+        if self._ask is not None:
+            return self._ask(query, seconds)
+        return run(copy, Waiter.ask, query, copy.timeout if seconds is None else seconds)
 
     def full_prefix(self, prefix: str) -> str:
         """Convert a prefix of the caller's keys to a prefix of full keys."""
@@ -85,30 +119,91 @@ class Keyspace:
         return None
 
     def peek(self, key: Hashable) -> bytes | None:
-        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable."""
-        item = self.map.find(key) if self._copy.is_readable else None
-        return None if item is None else item.value
+        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable. For
+        a key that is not copied, the value may be outdated or unknown."""
+        if not self._copy.is_readable:
+            return None
+        if (item := self.map.find(key)) is not None:
+            return item.value
+        return None if (query := self.query_for(key)) is None else self._copy.last_read(query.keys[0])
 
     def decode(self, encoded: bytes) -> Any:
         """Decode a full key of this keyspace, and return it without the prefix."""
         key: Any = decode_key(encoded)
         return key[len(self.prefix) :] if self.prefix else key
 
+    def query_for(self, key: object) -> Find | None:
+        """Return the query for a key that is not copied. Returns None if `map` knows whether the key exists."""
+        if self._copy.prefixes is None or (self.prefix and not isinstance(key, str)):
+            return None
+        full_key = self.full_key(key)
+        encoded = None if self._copy.copies(full_key) else find_key(full_key)
+        return None if encoded is None else Find([encoded])
+
+    def fetch(self, key: object) -> Item | None:
+        """Return the item of a key that `map` lacks, or None if it doesn't exist."""
+        query = self.query_for(key)
+        return None if query is None else next(iter(self.ask(query).rows), None)
+
+    def find(self, key: object) -> Item | None:
+        """Return the item of a key, or None."""
+        return self.map.find(key) or self.fetch(key)
+
+    def finding(self, waiter: Waiter, encoded: list[bytes], seconds: float) -> Steps[Mapping[Hashable, Item]]:
+        """Look up encoded full keys for a write. The result has those that exist, by their canonical keys."""
+        if self._copy.prefixes is None or all(map(self._copy.copies, canonical_keys(encoded))):
+            return self.machine.readable
+        rows = (yield from before_write(waiter, Find(encoded), seconds)).rows
+        return {canonical_key(row.key): row for row in rows}
+
+    def finding_last(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
+        """Find the item that was inserted last, for a write."""
+        if self._copy.copies(self.prefix):
+            return last_item(self.machine, self.prefix)
+        return next(iter((yield from before_write(waiter, Last(pack_text(self.prefix)), seconds)).rows), None)
+
+    def count(self) -> int:
+        """Return the number of keys."""
+        if self._copy.copies(self.prefix):
+            return self.map.count()
+        return self.ask(Count(pack_text(self.prefix)) if self.prefix else Find([])).count
+
+    def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
+        """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
+        return self.map.copy() if self._copy.copies(self.prefix) else self.fetch_all(values=values)[1]
+
+    def fetch_all(self, *, values: bool = True) -> tuple[int, dict[Hashable, Item]]:
+        """Like `items`, but always ask, and also return the revision."""
+        answer = self.ask(Pairs(pack_text(self.prefix) if self.prefix else None, values=values))
+        return answer.revision, {self.decode(row.key): row for row in sorted(answer.rows, key=attrgetter("position"))}
+
     def pairs(
-        self, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True
     ) -> tuple[int, list[tuple[str, Item]]]:
-        """Return a revision and a sorted page of pairs, as `pairs_in_order` does."""
-        return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
+        """Return a revision and a sorted page of pairs, as `pairs_in_order` does. `values` is as for `items`."""
+        full_prefix = self.full_prefix(prefix)
+        if self._copy.copies(full_prefix):
+            return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
+        behind = None if after is None else pack_text(self.prefix + after)
+        answer = self.ask(Pairs(pack_text(full_prefix), behind, limit, reverse, values))
+        pairs: list[tuple[str, Item]] = [(self.decode(row.key), row) for row in answer.rows]
+        return answer.revision, sorted(pairs, key=itemgetter(0), reverse=reverse)
 
     def pairs_with_deadlines(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool
     ) -> list[tuple[str, Item, int | None]]:
         """Return the page that `pairs` does, with the time on the cluster's clock at which each key expires."""
-        return with_deadlines(self.machine, self.map.find, lambda: self.pairs(prefix, after, limit, reverse)[1])
+        page = partial(self.pairs, prefix, after, limit, reverse)
+        if self._copy.prefixes is None:
+            return with_deadlines(self.machine, self.map.find, lambda: page()[1])
+        return [(key, item, self._copy.deadline_of(item)) for key, item in page()[1]]
 
     def with_deadline(self, key: object) -> tuple[Item | None, int | None]:
         """Return the item of a key and the time at which it expires, as `key_ranges.with_deadline` does."""
-        return with_deadline(self.machine, self.map.find, key)
+        if self._copy.prefixes is None:
+            return with_deadline(self.machine, self.map.find, key)
+        item = self.find(key)
+        return item, None if item is None else self._copy.deadline_of(item)
 
     def snapshot(self, full_keys: Iterable[Hashable] | None) -> Collection[tuple[Hashable, Item]]:
         """Return the items of these full keys, or of the whole dict. Only the copy's thread may call this, between two
@@ -118,8 +213,12 @@ class Keyspace:
         items = self.machine.items
         return [(key, items[key]) for key in full_keys if key in items]
 
-    def conflicts(self, transaction: cmd.Transact) -> list[bytes] | None:
+    def conflicts(self, waiter: Waiter, transaction: cmd.Transact, seconds: float) -> Steps[list[bytes] | None]:
         """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
+        if self._copy.prefixes is not None:
+            ranges = transaction.ranges if isinstance(transaction, cmd.TransactUnder) else []
+            query = Find([], Expected(transaction.checks, transaction.whole, ranges))
+            return (yield from before_write(waiter, query, seconds)).changed
         changed = conflicts(transaction, self.machine.readable, self.machine.settled)
         if changed is None and isinstance(transaction, cmd.TransactUnder):
             same = all(self.has_summary(keys, (count, newest)) for keys, count, newest in transaction.ranges)
@@ -134,6 +233,8 @@ class Keyspace:
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
+        if not self._copy.copies(self.prefix + prefix):
+            return [key for key, _ in self.pairs(prefix, after, limit, values=False)[1]]
         behind = None if after is None else self.prefix + after
         found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]
         return [key[len(self.prefix) :] for key in found] if self.prefix else found
@@ -204,15 +305,19 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item
 def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:
     """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
     does not watch all keys. There is no warning if the argument matches an existing key."""
-    if isinstance(key, str) and key.endswith(("*", "/")) and keyspace.map.find(key) is None:
+    if isinstance(key, str) and key.endswith(("*", "/")) and _lacks(partial(keyspace.find, key)):
         text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
         warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
-    elif key is None and not keyspace.prefix and keyspace.map.find(None) is None:
+    elif key is None and not keyspace.prefix and _lacks(partial(keyspace.find, None)):
         warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
-    elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(keyspace, prefix):
+    elif isinstance(prefix, str) and prefix.endswith("*") and _lacks(partial(keyspace.keys, prefix, None, 1)):
         text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
         warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
 
 
-def _begins_a_key(keyspace: Keyspace, prefix: str) -> bool:
-    return any(isinstance(key, str) and key.startswith(prefix) for key in keyspace.map.copy())
+def _lacks(read: Callable[[], object]) -> bool:
+    """Whether a read finds nothing. One that can't be made now is not worth an error."""
+    try:
+        return not read()
+    except ReplidictError:
+        return False

@@ -25,7 +25,7 @@ from replidict.errors import (
 )
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
-from replidict.machine.equality import canonical_key, canonical_keys, key_at
+from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import add, number
 from replidict.operations.arguments import (
@@ -63,7 +63,7 @@ Answer = TypeVar("Answer")
 
 def write_if_unchanged(
     waiter: Waiter,
-    look: Callable[[], tuple[Prepared | None, Answer]],
+    look: Callable[[], Steps[tuple[Prepared | None, Answer]]],
     nothing: Prepared,
     what: str,
     seconds: float,
@@ -74,7 +74,7 @@ def write_if_unchanged(
 
     Args:
         waiter: The caller.
-        look: Reads the copy, and returns two values: the write (None if there is nothing to write) and the answer. The
+        look: Reads the dict, and returns two values: the write (None if there is nothing to write) and the answer. The
             result of the write must be True or a revision if, and only if, the value was unchanged.
         nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
         what: A description of the value for the error message, such as "the last key". The error is raised if other
@@ -93,9 +93,9 @@ def write_if_unchanged(
     while True:
         write, left = None, seconds
         try:
-            write, answer = look()
-        except Exception:
-            if newer:
+            write, answer = yield from look()
+        except Exception as error:
+            if newer or type(error) is NotCommitted:  # the node of a partial copy has not answered
                 raise
         if newer:
             if write is None:
@@ -138,13 +138,17 @@ def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: V
         raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
 
 
-def with_sums(asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec) -> cmd.Transact:
+def with_sums(
+    waiter: Waiter, asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec, seconds: float
+) -> Steps[cmd.Transact]:
     """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
     the numbers have not changed.
 
     Raises the same errors as `added` and `ValueCodec.encode`.
     """
     checks, writes = list(asked.checks), list[cmd.Write]()
+    incremented = [each.key for each in asked.writes if isinstance(each, cmd.Increment)]
+    items = yield from keyspace.finding(waiter, incremented, seconds)
     so_far: dict[Hashable, bytes | None] = {}
     for each in asked.writes:
         if isinstance(each, cmd.Enqueue | cmd.ImportJob):
@@ -154,7 +158,7 @@ def with_sums(asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec) -> cm
         where = canonical_key(write.key)
         if isinstance(write, cmd.Increment):
             if where not in so_far:
-                item = keyspace.machine.readable.get(where)
+                item = items.get(where)
                 checks.append((write.key, None if item is None else item.revision))
                 so_far[where] = None if item is None else item.value
             by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
@@ -246,6 +250,9 @@ class Operations(Generic[K, V]):
     def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
         return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
 
+    def _find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
+        return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
+
     def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
         """Return a write that stores a value unconditionally. It keeps only the unknown fields that this copy has."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
@@ -289,26 +296,26 @@ class Operations(Generic[K, V]):
                 return (yield from waiter.write(prepared, seconds)) is True
             except ReplidictError as error:
                 if type(error) is ReplidictError:  # the state machine could not compare the values
-                    self._check_codec(key)
+                    self._check_codec(key, (yield from self._find(waiter, encoded, seconds)))
                 raise
 
         def is_expected(item: Item | None) -> bool:
-            return item is not None and self._equal(key, item.value, old)
+            return item is not None and self._equal(key, item, old)
 
         return (yield from self._set_over(waiter, key, encoded, data, is_expected, modifiers, seconds)) is not None
 
-    def _check_codec(self, key: K) -> None:
+    def _check_codec(self, key: K, item: Item | None) -> None:
         """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
-        if (item := self._keyspace.map.find(key)) is not None and item.value.startswith(LABEL):
+        if item is not None and item.value.startswith(LABEL):
             self._values.decode(key, item.value)
 
-    def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
+    def _equal(self, key: K, present: Item, expected: bytes) -> bool:
         try:
-            return present == expected or self._values.equal(key, present, expected)
+            return present.value == expected or self._values.equal(key, present.value, expected)
         except DecodingError:
             raise
         except Exception as error:
-            self._check_codec(key)
+            self._check_codec(key, present)
             raise EncodingError(
                 f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"
             ) from error
@@ -360,8 +367,8 @@ class Operations(Generic[K, V]):
         """Read a key, and store a value over it if its item is `wanted`, with no other write in between. Returns the
         new revision, or None if nothing was stored."""
 
-        def look() -> tuple[Prepared | None, None]:
-            item = self._keyspace.map.find(key)
+        def look() -> Steps[tuple[Prepared | None, None]]:
+            item = yield from self._find(waiter, encoded, seconds)
             if not wanted(item):
                 return None, None
             merged = self._values.over(None if item is None else item.value, data, key)
@@ -387,8 +394,8 @@ class Operations(Generic[K, V]):
         if encoded is None:
             raise KeyError(key)
 
-        def look() -> tuple[Prepared, Any]:
-            item = self._keyspace.map.find(key)
+        def look() -> Steps[tuple[Prepared, Any]]:
+            item = yield from self._find(waiter, encoded, seconds)
             if item is None:
                 raise KeyError(key)
             return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
@@ -400,13 +407,20 @@ class Operations(Generic[K, V]):
 
     def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
         """Remove and return the pair that was inserted last."""
-        if self._keyspace.prefix:
-            # Once the first write is applied, the copy includes every key that was inserted before the call.
-            look, first = self._last_of_sub_dict, NOTHING
-            return (yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first))[1]
-        taken, pair = yield from write_if_unchanged(
-            waiter, self._last, NOTHING, "the last key", seconds, self._take(None)
-        )
+        keyspace = self._keyspace
+
+        def look() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
+            item = yield from keyspace.finding_last(waiter, seconds)
+            if item is None:
+                raise KeyError("popitem(): dictionary is empty")
+            key = keyspace.decode(item.key)
+            # In a sub-dict, pairs that are inserted before the write is applied may be ignored.
+            removal = _removal(cmd.Remove(item.key, item.revision, last=not keyspace.prefix))
+            return removal, (key, self._values.decode(key, item.value))
+
+        # Once the first write is applied, the copy includes every key that was inserted before the call.
+        first = NOTHING if keyspace.prefix else self._take(None)
+        taken, pair = yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first)
         if not isinstance(taken, list):
             return pair
         key = decode_key(taken[0])
@@ -424,30 +438,6 @@ class Operations(Generic[K, V]):
         next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
         """
         return len(self._keyspace.peek(key) or b"")
-
-    def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
-        while True:
-            try:
-                items = self._copy.machine.items
-                where, item = next(reversed(items.items()), (None, None))
-                if item is not None or not items:  # the iterator may also end early when the dict changes
-                    break
-            except RecursionError:
-                raise
-            except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
-                pass
-        if item is None:
-            raise KeyError("popitem(): dictionary is empty")
-        key = key_at(where, item.key)
-        return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, self._values.decode(key, item.value))
-
-    def _last_of_sub_dict(self) -> tuple[Prepared, tuple[Any, Any]]:
-        """Like `_last`, but pairs that are inserted before the write is applied may be ignored."""
-        items = self._keyspace.map.copy()
-        if not items:
-            raise KeyError("popitem(): dictionary is empty")
-        *_, (key, item) = items.items()
-        return _removal(cmd.Remove(item.key, item.revision)), (key, self._values.decode(key, item.value))
 
     def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
@@ -492,10 +482,11 @@ class Operations(Generic[K, V]):
     def _store_over(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[cmd.Result]:
         """Store values as one command, and keep the unknown fields of the values that they replace."""
 
-        def look() -> tuple[Prepared, None]:
+        def look() -> Steps[tuple[Prepared, None]]:
+            items = yield from self._keyspace.finding(waiter, [encoded for encoded, _ in pairs], seconds)
             checks, writes, size = [], list[cmd.Write](), 0
             for encoded, data in pairs:
-                item = self._keyspace.map.find(key := self._keyspace.decode(encoded))
+                item, key = items.get(canonical_key(encoded)), self._keyspace.decode(encoded)
                 merged = self._values.over(None if item is None else item.value, data, key)
                 checks.append((encoded, _revision_in(item)))
                 writes.append(modifiers.storing(encoded, merged))
@@ -579,7 +570,7 @@ class Operations(Generic[K, V]):
             if isinstance(result, bytes):
                 return self._values.decode(key, result)  # type: ignore[no-any-return]
             if result is None:
-                self._check_codec(key)
+                self._check_codec(key, (yield from self._find(waiter, operation.key, seconds)))
                 raise TypeError(
                     f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
                 )
@@ -589,8 +580,8 @@ class Operations(Generic[K, V]):
 
         by_full_keys = self._values.for_view(self._keyspace.whole)
 
-        def look() -> tuple[Prepared, int | float | Decimal]:
-            made = with_sums(cmd.Transact([], [operation]), self._keyspace, by_full_keys)
+        def look() -> Steps[tuple[Prepared, int | float | Decimal]]:
+            made = yield from with_sums(waiter, cmd.Transact([], [operation]), self._keyspace, by_full_keys, seconds)
             data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
             if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
                 created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)

@@ -7,6 +7,7 @@ from itertools import starmap
 from typing import Any
 
 from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
+from replidict.copy.waiting import Steps, Waiter
 from replidict.machine.commands import TransactUnder
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import Item
@@ -61,6 +62,14 @@ class ReadSet:
         if self.changed is None:
             self.changed = self._compare_all() if self.ranges else within_a_step(self._machine, self._compare)[1]
         return self.changed is not None
+
+    def explains_error(self) -> bool:
+        """Like `stale`, for a body that has failed. This may take the time to ask the node."""
+        return self.stale()
+
+    def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Wait until `stale` knows of every write that was acknowledged before this call."""
+        return waiter.read_barrier(seconds)
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
@@ -118,10 +127,13 @@ class ReadSet:
         if prefix:
             copy = in_insertion_order(self.page(prefix, None, None))
         else:
-            self._widen()
-            copy, self.whole = self._read(self._machine.copy), True
+            copy, self.whole = self._copy_all(), True
         self._copies[prefix] = copy
         return copy
+
+    def _copy_all(self) -> Mapping[Hashable, Item]:
+        self._widen()
+        return self._read(self._machine.copy)
 
     def _widen(self) -> None:
         """Make a transaction that depends on ranges depend on the whole dict instead."""
@@ -177,7 +189,7 @@ class ReadSet:
             self.revision, self._readable = revision, readable
         else:
             self._confirm()
-        if not _is_storable(keys):
+        if not is_storable(keys):
             self._widen()
         return found
 
@@ -234,7 +246,7 @@ class ReadSet:
         return None
 
 
-def _is_storable(keys: KeyRange) -> bool:
+def is_storable(keys: KeyRange) -> bool:
     """Whether a command can contain this range. UTF-8 has no encoding for lone surrogates."""
     text = keys.prefix + keys.first + (keys.behind or "")
     return text.isascii() or not any("\ud800" <= each <= "\udfff" for each in text)

@@ -26,6 +26,9 @@ from replidict.status import Member, Status
 
 VERSION = 1
 
+EFFECTS_LEVEL = 5
+"""From this feature level on, every member can send `Effects`."""
+
 ROLLED_BACK = "Its directories may have been replaced with older copies. Close this dict, and open or connect it again"
 """The end of the error for a process whose copy has entries that its cluster has lost."""
 
@@ -83,6 +86,43 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return f"NodeSettings({self.address!r}, ...)"  # without the secret
 
 
+class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A watch of an encoded key, of a prefix in UTF-8, or of all keys, for the changes after a revision."""
+
+    number: int
+    key: bytes | None
+    prefix: bytes | None
+    after: int
+
+
+class Subscribe(_AttachMessage, frozen=True, tag=15):
+    """What a process that copies only some keys wants to be told. The first one is part of `Attach` or `Connect`. Later
+    ones only add `watches` and `pins`. Answer: `Effects`."""
+
+    watches: list[Watched]
+    pins: list[tuple[int, bytes]]
+    """Single keys to copy, encoded, each after the number that cancels it."""
+    prefixes: list[bytes] = []
+    """The prefixes to copy, in UTF-8."""
+    leases: list[int] = []
+    requests: list[tuple[int, str | None]] = []
+    """The process's requests, each with the name of its lock, or None for a job."""
+
+
+class AskQuery(_AttachMessage, frozen=True, tag=16):
+    """An encoded query (see `copy.queries`). The answer is among the `Effects`."""
+
+    number: int
+    query: bytes
+    linearizable: bool
+
+
+class Cancel(_AttachMessage, frozen=True, tag=17):
+    """Ends the watches, pins and queries with these numbers."""
+
+    numbers: list[int]
+
+
 class Attach(_AttachMessage, frozen=True, tag=1):
     """A request to attach to the node. The fields from `cluster_id` to `leases` are set only if the process was
     attached before."""
@@ -105,6 +145,8 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     """The highest feature level that the process supports. Releases before 0.5.0 don't send it."""
     term_id: str | None = None
     """The id of the term of the entry `applied` (see `machine.term_ids`). None before release 0.5.0."""
+    subscribe: Subscribe | None = None
+    """Asks for `Effects` instead of the log. Below `EFFECTS_LEVEL`, a process without a copy gets the log anyway."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -190,6 +232,8 @@ class Connect(_AttachMessage, frozen=True, tag=11):
     """As in `Attach`."""
     term_id: str | None = None
     """As in `Attach`."""
+    subscribe: Subscribe | None = None
+    """As in `Attach`."""
 
 
 class Ping(_AttachMessage, frozen=True, tag=12):
@@ -231,8 +275,10 @@ class Discovered(_AttachMessage, frozen=True):
 
 
 Request = ChangeMembers | GetMembers | MakeBackup
-FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec | OfferDiscover | Renew
-FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report | Renew
+OfPartial = Subscribe | AskQuery | Cancel
+FromCopy = Forward | AskIndex | Report | Renew | OfPartial
+FromAttached = FromCopy | Attach | Request | Leave | GiveWay | OfferCodec | OfferDiscover
+FromConnected = FromCopy | Connect | Ping | ChangeMembers | GetMembers
 Urgent = Ping | AskIndex | Renew
 """A connected process may also send these on a side connection, which has no `Connect`."""
 
@@ -374,7 +420,13 @@ class Renewed(_AttachMessage, frozen=True, tag=11):
     leases: list[int]
 
 
-ForCopy = StateHeader | Rows | Entries | NodeStatus | Reply | Renewed
+class Effects(_AttachMessage, frozen=True, tag=12):
+    """An encoded list of effects (see `copy.effects`)."""
+
+    effects: bytes
+
+
+ForCopy = StateHeader | Rows | Entries | NodeStatus | Reply | Renewed | Effects
 ToCopy = AttachRefused | ForCopy
 ToConnected = ToCopy | Connected | Pong
 FromNode = ToCopy | Attached | Logged

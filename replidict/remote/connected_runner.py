@@ -92,7 +92,13 @@ class ConnectedRunner(RemoteRunner):
     """A connected process has no directory, and so no files."""
 
     def __init__(
-        self, addresses: list[str], security: Security, codec: Codec, options: Options, timeout: float
+        self,
+        addresses: list[str],
+        security: Security,
+        codec: Codec,
+        options: Options,
+        timeout: float,
+        prefixes: tuple[str, ...] | None = None,
     ) -> None:
         """Connect, and wait for the copy. In a uWSGI process that has yet to fork, that is left to the first use.
 
@@ -101,7 +107,7 @@ class ConnectedRunner(RemoteRunner):
         """
         network, rng = partial(_network, security), random.Random()
         link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
-        super().__init__(",".join(addresses), codec, options, timeout, link)
+        super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
         self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)
         try:
             if not workers_will_be_forked():

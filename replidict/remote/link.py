@@ -34,6 +34,7 @@ from replidict.status import Status
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, OLDEST, level_too_low
 
+Body = TypeVar("Body", bytes, bytearray)
 Decoded = TypeVar("Decoded")
 Asked = TypeVar("Asked", bound=msg.Request | msg.AskIndex)
 
@@ -53,6 +54,12 @@ class LinkedCopy(Protocol):
 
     def show_copy(self) -> None:
         """Let readers use the copy."""
+
+    def subscription(self) -> msg.Subscribe | None:
+        """Return what a new node is to send instead of the log, or None to get the log."""
+
+    def before_sending(self) -> None:
+        """Called before a command is sent to the node."""
 
     def on_accepted(self) -> None:
         """Called when a node has accepted this process."""
@@ -148,6 +155,7 @@ class NodeLink(ABC):
 
     def send(self, command: bytes) -> bool:
         """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
+        self.copy.before_sending()
         return self.post(msg.Forward(command))
 
     def ask(self, answer: Callable[[int | None], None], post: Callable[[msg.AskIndex], bool] | None = None) -> None:
@@ -225,7 +233,7 @@ class NodeLink(ABC):
         self.connection, self.accepted = connection, False
         self._connections += 1
         self._unverified, _ = self.position
-        connection.send(msg.encode(hello))
+        connection.send(msg.encode(msgspec.structs.replace(hello, subscribe=self.copy.subscription())))
 
     def leave(self) -> None:
         """Disconnect from the node. Called when this copy stops."""
@@ -319,7 +327,7 @@ class NodeLink(ABC):
         """Return a new link for a forked child."""
 
 
-def decoded(decode: Callable[[bytearray], Decoded], body: bytearray) -> Decoded:
+def decoded(decode: Callable[[Body], Decoded], body: Body) -> Decoded:
     """Decode a message from the node. Raises `WireError` if it is invalid."""
     try:
         return decode(body)

@@ -157,19 +157,23 @@ class RemoteCopy(DictCopy):
                 self.leases.step()
                 self.proposals.step()
                 self.reads.step()
-            last_status, machine = self.link.last_status, self.machine
-            self.reads.ahead = (
-                last_status is not None
-                and last_status.expired > 0
-                and last_status.status.applied_index == machine.applied_index
-                and machine.hide_expired(last_status.expired)
-            )
+            self.reads.ahead = self._hide_expired()
             self.reads.release()
             self.history.wake()
-            if last_status is not None:
+            if (last_status := self.link.last_status) is not None:
                 self.statistics.sample(self.machine.revision, last_status.status.term, last_status.status.leader)
         finally:
             self.step_end.end()
+
+    def _hide_expired(self) -> bool:
+        """Hide the keys that the next entry will remove, as the node does. Returns whether any keys are hidden."""
+        last_status, machine = self.link.last_status, self.machine
+        return (
+            last_status is not None
+            and last_status.expired > 0
+            and last_status.status.applied_index == machine.applied_index
+            and machine.hide_expired(last_status.expired)
+        )
 
     @override
     def idle_until(self) -> float:
@@ -182,6 +186,13 @@ class RemoteCopy(DictCopy):
     @override
     def is_due(self, due: float) -> bool:
         return True
+
+    def subscription(self) -> msg.Subscribe | None:
+        """Return what a new node is to send instead of the log, or None to get the log."""
+        return None
+
+    def before_sending(self) -> None:
+        """Called before a command is sent to the node."""
 
     def on_accepted(self) -> None:
         """Called when a node has accepted this process."""

@@ -15,6 +15,7 @@ from replidict.machine.codec import Codec
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.remote.link import NodeLink
+from replidict.remote.partial_copy import PartialCopy
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.status import Status
@@ -31,12 +32,21 @@ class RemoteRunner(ThreadRunner):
     always_closes_session = True
 
     def __init__(
-        self, name: str, codec: Codec, options: Options, timeout: float, link: Callable[[StateMachine], NodeLink]
+        self,
+        name: str,
+        codec: Codec,
+        options: Options,
+        timeout: float,
+        link: Callable[[StateMachine], NodeLink],
+        prefixes: tuple[str, ...] | None,
     ) -> None:
-        """`name` identifies the dict in errors and warnings."""
+        """`name` identifies the dict in errors and warnings. `prefixes` are those to copy, or None for all keys."""
         super().__init__(name)
         self._timeout = timeout
-        self.copy = RemoteCopy(codec, options, self._wake, link)
+        if prefixes is None:
+            self.copy = RemoteCopy(codec, options, self._wake, link)
+        else:
+            self.copy = PartialCopy(codec, options, self._wake, link, prefixes)
         self.copy.timeout = timeout
         self._prepare()
 

@@ -14,7 +14,7 @@ import logging
 import os
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -188,7 +188,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             return
         process = _Process(pid)
         process.connection = unix.UnixConnection(
-            sock, engine.poller, partial(self._on_message, process), self._request_full_step
+            sock, engine.poller, partial(self._on_message, process), partial(self._on_activity, process)
         )
         self._processes[sock.fileno()] = process
 
@@ -216,7 +216,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             case _:
                 self._handle(process, message)
                 return
-        self._request_full_step()
+        self._on_activity(process)
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
@@ -261,6 +261,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             process.oldest_state, process.term_id = message.applied, message.term_id
             process.attached, process.leaves = next(self._order), None
             self._reported = None
+            self._begin_feed(process, message.subscribe)
             logger.info("%s: process %s attached", node.engine.address, process.pid)
             return
         self._send(process, msg.AttachRefused(why))
@@ -280,9 +281,10 @@ class AttachedProcesses(CopyFeed[_Process]):
             self._accept_again = inf
             self._watch()
         if self._processes:
-            self._handle_disconnects()
+            if any(process.connection.dead for process in self._due.values()):
+                self._handle_disconnects()
             self._pass_lines()
-            self._feed([process for process in self._processes.values() if process.attached])
+            self._feed()
 
     def _close_session(self, process: _Process) -> None:
         """Close the session of a process that has ended without doing so itself."""
@@ -300,6 +302,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         """
         gone = [fd for fd, process in self._processes.items() if process.connection.dead]
         for process in [self._processes.pop(fd) for fd in gone]:
+            self._end_feed(process)
             self._reported = None
             self._note_releases()
             if process.attached:
@@ -317,7 +320,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def _pass_lines(self) -> None:
         lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
-        for process in self._processes.values():
+        for process in self._processes.values() if lines else ():
             while lines and process.attached and not (process.connection.full or process.connection.dead):
                 self._send(process, lines.popleft())
 
@@ -326,14 +329,15 @@ class AttachedProcesses(CopyFeed[_Process]):
         return replace(self.status(), sharing="attached")
 
     @override
-    def _announce(self, report: msg.NodeStatus) -> None:
-        super()._announce(report)
+    def _announce(self, report: msg.NodeStatus, processes: Collection[_Process]) -> None:
+        super()._announce(report, processes)
         attached = [each for each in self._processes.values() if each.attached]
         if self._node_process is not None and attached:
             # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
             # "host" to exactly one process: the one that attached first.
             host = min(attached, key=attrgetter("attached"))
-            host.status = msg.encode(replace_in(report, status=replace(report.status, sharing="host")))
+            if host.status is self._status:
+                host.status = msg.encode(replace_in(report, status=replace(report.status, sharing="host")))
 
     @override
     def _reply_to(self, request: msg.Request) -> msg.Reply:

@@ -82,18 +82,19 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._reported = None
         process = _RemoteProcess(connection)
         self._processes[id(process)] = process
-        connection.listen(partial(self._on_message, process), self._request_full_step)
+        connection.listen(partial(self._on_message, process), partial(self._on_activity, process))
 
     @override
     def step(self) -> None:
-        for key in [key for key, process in self._processes.items() if process.connection.dead]:
-            process = self._processes.pop(key)
-            process.rows = None
+        for process in [process for process in self._due.values() if process.connection.dead]:
+            self._end_feed(process)
+            if self._processes.pop(id(process), None) is None:
+                continue
             if process.accepted:
                 self._note_releases()
                 address, connection = self._node.engine.address, process.connection
                 logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
-        self._feed([process for process in self._processes.values() if process.accepted])
+        self._feed()
         if not self._processes:
             self._stop_stepping()
 
@@ -122,9 +123,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
         process.term_id = message.term_id
         self._send(process, msg.Connected(cluster_identity(self._node), address))
+        self._begin_feed(process, message.subscribe)
         self._pong(process, message.sent)
         self._note_releases()
-        self._request_full_step()
         logger.info("%s: a process on %s has connected", address, process.connection.remote)
 
     def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
@@ -160,4 +161,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             engine = self._node.engine
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
             state, time = engine.state, self._node.cluster_clock.now()
+            if (effects := process.effects) is not None:
+                effects.report_progress(state.commit_index)
+                self._send_effects_now(process, effects)
             self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied))

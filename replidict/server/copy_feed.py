@@ -13,21 +13,24 @@ Rules:
 5. A process may have its copy from a log that the cluster has since lost. So the node compares the id of the copy's
    last term with its own, as soon as it has applied that entry. Until then, the process can neither write nor read
    linearizably.
+6. A process that copies only some keys gets effects instead of the log (see `effect_feed`). A step visits it only if
+   something concerns it, so that many idle processes don't slow down writes.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Generic, TypeVar
 
+from msgspec import MsgspecError
 from msgspec.structs import replace as replace_in
 
 from replidict.copy.proposals import WINDOW, Write
-from replidict.errors import ReplidictError
+from replidict.errors import ClosedError, EncodingError, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
@@ -36,6 +39,7 @@ from replidict.protocol.peer_messages import TransferTo
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Workers
 from replidict.security import member_of
+from replidict.server.effect_feed import EffectFeed, EffectFeeds
 from replidict.server.request_handler import NO_THREAD, in_parts
 from replidict.status import Status
 from replidict.storage.log import LOG_RETAIN_BYTES
@@ -47,6 +51,8 @@ logger = Logger(__name__)
 THREADS = 4
 CHUNK_BYTES = 256 * 1024
 CATCH_UP = 4
+STEP_BYTES = 2 * CHUNK_BYTES
+"""How much work one step does for the processes that get effects, as `EffectFeed.send` counts it."""
 STATUS_INTERVAL = 1.0
 
 COMMANDS_MAX = 4 * WINDOW
@@ -65,6 +71,8 @@ class Subscriber(ABC):
         self.release = THIS
         self.accepted = False
         """Whether the process was told that it may use this node."""
+        self.is_fed = False
+        """Whether the process is sent the log or effects."""
         self.requests = self.unread_replies = 0
         self.oldest_state = 0
         """The process must not be sent a state from before this log index."""
@@ -88,6 +96,8 @@ class Subscriber(ABC):
         self.watchers = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
+        self.effects: EffectFeed | None = None
+        """None if the process gets the log."""
 
     @property
     @abstractmethod
@@ -106,6 +116,9 @@ class CopyFeed(ABC, Generic[Served]):
         self._node, self._cluster, self._kind = node, cluster, kind
         self._processes: dict[int, Served] = {}
         self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
+        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 6)
+        self._readers = Workers(f"replidict {node.engine.address} {kind} reads", THREADS)
+        self._effects = EffectFeeds(node, self._readers)
         self._may_copy_state = True
         self._status = b""  # the last `NodeStatus` message
         self._route: object = None
@@ -117,7 +130,33 @@ class CopyFeed(ABC, Generic[Served]):
 
     @abstractmethod
     def step(self) -> None:
-        """Handle the processes that have disconnected, and call `_feed` with the others."""
+        """Handle the processes that have disconnected, which are among `_due`, and call `_feed`."""
+
+    def _visit(self, process: Served) -> None:
+        """Have the next step attend to a process."""
+        self._due[id(process)] = process
+
+    def _on_activity(self, process: Served) -> None:
+        self._visit(process)
+        self._request_full_step()
+
+    def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None) -> None:
+        """Begin to send the log or, if the process has asked for them, effects. A new member has not applied any level
+        yet, so only the level of the previous release shows that other members may be unable to send effects."""
+        process.is_fed = True
+        if subscribe is not None and (process.sent >= 0 or self._node.machine.level != msg.EFFECTS_LEVEL - 1):
+            process.effects = self._effects.open(process.connection, partial(self._visit, process))
+            with _checked():
+                process.effects.subscribe(subscribe)
+        self._on_activity(process)
+
+    def _end_feed(self, process: Served) -> None:
+        """Forget a process that has disconnected."""
+        if process.effects is not None:
+            self._effects.close(process.effects)
+        process.rows = process.effects = None
+        process.is_fed = False
+        self._due.pop(id(process), None)
 
     def _request_full_step(self) -> None:
         self._node.engine.needs_full_step = True
@@ -150,9 +189,7 @@ class CopyFeed(ABC, Generic[Served]):
                 process.sent = -1  # too old to tell, so replace the copy
             process.term_id = None
 
-    def _handle(
-        self, process: Served, message: msg.Forward | msg.Report | msg.Renew | msg.AskIndex | msg.Request
-    ) -> None:
+    def _handle(self, process: Served, message: msg.FromCopy | msg.Request) -> None:
         match message:
             case msg.Renew():
                 self._renew(process, message)
@@ -161,8 +198,34 @@ class CopyFeed(ABC, Generic[Served]):
             case msg.Report(watchers, times, applied):
                 process.watchers, process.applied = watchers, applied
                 self._node.statistics.add(times)
+            case msg.AskQuery() | msg.Subscribe() | msg.Cancel():
+                self._handle_partial(process, message)
             case _:
                 self._begin_request(process, message)
+
+    def _handle_partial(self, process: Served, message: msg.OfPartial) -> None:
+        if (effects := process.effects) is None:
+            raise WireError("protocol", "it has sent a message that only a partial copy may send")
+        with _checked():
+            if isinstance(message, msg.AskQuery):
+                effects.ask(message)
+            elif isinstance(message, msg.Subscribe):
+                effects.subscribe(message)
+            else:
+                effects.cancel(message.numbers)
+        self._send_effects_now(process, effects)
+
+    def _send_effects_now(self, process: Served, effects: EffectFeed) -> None:
+        """Answer a message without waiting for a step, unless that takes more than one message."""
+        if self._can_feed(process) and not effects.is_busy:
+            effects.send()
+        if effects.has_work or effects.waits_for_entries:
+            self._visit(process)
+            self._node.engine.needs_replication = True  # a full step is not needed
+
+    def _can_feed(self, process: Served) -> bool:
+        node = self._node
+        return node.is_readable and process.term_id is None and node.machine.applied_index >= process.oldest_state
 
     def _renew(self, process: Served, request: msg.Renew) -> None:
         """Renew a process's leases in this node's own session, and tell it which of them are open."""
@@ -202,6 +265,8 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _send(self, process: Served, message: msg.FromNode | msg.ToConnected) -> None:
         process.connection.send(msg.encode(message))
+        if process.connection.dead and process.is_fed:
+            self._on_activity(process)
 
     def _forward(self, process: Served, command: bytes) -> None:
         """Check a command (rule 4), and send it to the leader."""
@@ -213,9 +278,12 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
+        if process.effects is not None:
+            process.effects.on_command(decoded)
         if len(process.commands) < COMMANDS_MAX:
             process.commands.append(command)
         self._pass_on(process)
+        self._visit(process)
         self._node.engine.needs_replication = True  # a full step is not needed
 
     def _on_batch(self, process: Served, batch: cmd.Batch) -> None:
@@ -244,28 +312,62 @@ class CopyFeed(ABC, Generic[Served]):
 
     # -- messages to processes ----------------------------------------------------------------------------------------
 
-    def _feed(self, processes: Iterable[Served]) -> None:
-        """Send these processes the node's status and the newly applied entries."""
+    def _feed(self) -> None:
+        """Send the node's status, and the newly applied entries or their effects."""
         self._report_status(self._node.engine.clock())
-        self._may_copy_state = True
-        for process in processes:
-            if process.term_id is not None and not process.is_refused:
-                self._verify(process)
-            if process.commands:
-                self._pass_on(process)
-            if process.status is not None and not process.connection.full:
-                process.connection.send(process.status)
-                process.status = None
-            if self._node.is_readable and process.term_id is None:
-                self._send_log(process)
+        if self._node.store.table.due:  # after a crash, the history would begin here
+            self._report_progress_to_watches()
+        self._may_copy_state, work = True, 0
+        for key, process in list(self._due.items()):
+            if process.effects is not None and work >= STEP_BYTES:
+                self._node.engine.needs_replication = True  # those that were left out come first in the next step
+                continue
+            if process.is_fed:
+                work += self._attend_to(process)
+            del self._due[key]
+            if process.connection.dead or (process.is_fed and not self._is_idle(process)):
+                self._due[key] = process
         self._keep_log()
+
+    def _attend_to(self, process: Served) -> int:
+        """Send a process what is due. Returns the amount of work that its effects have taken."""
+        if process.term_id is not None and not process.is_refused:
+            self._verify(process)
+        if process.commands:
+            self._pass_on(process)
+        if process.status is not None and not process.connection.full:
+            process.connection.send(process.status)
+            process.status = None
+        if not self._can_feed(process):
+            return 0
+        if (effects := process.effects) is None:
+            self._send_log(process)
+            return 0
+        work = effects.send()
+        if effects.has_work:
+            self._node.engine.needs_replication = True
+        return work
+
+    def _is_idle(self, process: Served) -> bool:
+        """Whether steps may skip a process until something concerns it, or its connection has room again."""
+        effects = process.effects
+        if effects is None or process.commands or not self._can_feed(process):
+            return False
+        return not (effects.has_work or effects.waits_for_entries)
+
+    def _report_progress_to_watches(self) -> None:
+        """Move the watches on to the present revision, from which this node can continue them after a restart."""
+        for process in self._processes.values():
+            if process.effects is not None and process.effects.has_watches:
+                process.effects.report_progress()
+                self._visit(process)
 
     def _keep_log(self) -> None:
         """Keep the log entries that a process still needs to catch up after it was sent the whole state (rule 2)."""
         store = self._node.store
         wanted = [
             process.sent
-            for process in self._processes.values()
+            for process in self._due.values()
             if process.state_at is not None and store.log.bytes <= LOG_RETAIN_BYTES + CATCH_UP * process.state_bytes
         ]
         if wanted:
@@ -289,9 +391,12 @@ class CopyFeed(ABC, Generic[Served]):
         unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for, node.loaded_at
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
-        if told == self._reported and now < self._report_at and expired in (0, self._expired):
+        is_for_all = told != self._reported or now >= self._report_at
+        if not is_for_all and expired in (0, self._expired):
             return
-        self._reported, self._report_at, self._expired = told, now + STATUS_INTERVAL, expired
+        self._expired = expired
+        if is_for_all:
+            self._reported, self._report_at = told, now + STATUS_INTERVAL
         if engine.forwarding.alone:
             node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
         level = node.feature_level
@@ -317,15 +422,20 @@ class CopyFeed(ABC, Generic[Served]):
             serves_urgent=True,
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
         )
-        self._announce(report)
+        # Only full copies hide expired keys, and they are always due.
+        to = self._processes.values() if is_for_all else [each for each in self._due.values() if each.effects is None]
+        self._announce(report, to)
 
     def _reported_status(self) -> Status:
         return self._node.status()
 
-    def _announce(self, report: msg.NodeStatus) -> None:
+    def _announce(self, report: msg.NodeStatus, processes: Collection[Served]) -> None:
         self._status = msg.encode(report)
-        for process in self._processes.values():
+        for process in processes:
             process.status = self._status
+            if process.effects is not None:
+                process.effects.report_progress()
+                self._visit(process)
 
     def _send_log(self, process: Served) -> None:
         """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
@@ -333,7 +443,7 @@ class CopyFeed(ABC, Generic[Served]):
         engine, connection = self._node.engine, process.connection
         applied = engine.state.last_applied
         while process.rows is not None or process.sent < applied:
-            if connection.full or connection.dead or applied < process.oldest_state:
+            if connection.full or connection.dead:
                 return
             if process.rows is not None:
                 rows = next(process.rows, [])
@@ -409,8 +519,13 @@ class CopyFeed(ABC, Generic[Served]):
         """Disconnect all processes, because the node has stopped with this error."""
         self._stop_stepping()
         self._workers.close()
+        self._readers.close()
         for process in self._processes.values():
+            if (effects := process.effects) is not None and isinstance(failure, ClosedError) and effects.has_watches:
+                effects.report_progress()  # the next node's history begins here
+                self._send_effects_now(process, effects)
             process.connection.close()
+            self._end_feed(process)
         self._processes = {}
 
     def _stop_stepping(self) -> None:
@@ -419,6 +534,16 @@ class CopyFeed(ABC, Generic[Served]):
     def join(self) -> None:
         """Wait for requests in progress. Stop the node first, and don't call this in a worker thread."""
         self._workers.join()
+        self._readers.join()
+
+
+@contextmanager
+def _checked() -> Iterator[None]:
+    """Disconnect a process whose message can't be decoded."""
+    try:
+        yield
+    except (MsgspecError, ValueError, RecursionError, EncodingError) as error:
+        raise WireError("protocol", f"not a message of this release: {error}") from error
 
 
 def too_old(process: Subscriber) -> str:

@@ -33,9 +33,10 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
 from replidict.operations.arguments import encoded_key, encoded_pairs, ttl_of
+from replidict.operations.entries import jobs_of
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import ANY_REVISION, PLAIN, Modifiers, Operations
-from replidict.operations.queues import adopting, change_job, jobs_of
+from replidict.operations.queues import adopting, change_job
 from replidict.operations.value_codec import ValueCodec
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest

@@ -105,6 +105,7 @@ class AttachedRunner(RemoteRunner):
         options: Options,
         timeout: float,
         source: Source | None = None,
+        prefixes: tuple[str, ...] | None = None,
     ) -> None:
         """Connect to the node process, or start it with these settings. If `settings` is None, wait until another
         program has started it. `source` is the program's `discover=`, if that is a function.
@@ -118,7 +119,7 @@ class AttachedRunner(RemoteRunner):
         self._source = source
         self._log_throttle = LogThrottle(str(self.path))
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
-        super().__init__(str(self.path), codec, options, timeout, link)
+        super().__init__(str(self.path), codec, options, timeout, link, prefixes)
         self.cluster = self.backups = AttachedAdmin(self.copy, timeout)
         try:
             self._connect()

@@ -328,7 +328,7 @@ def test_delete_many_refuses_pairs(d: Dict) -> None:
         lambda: d.delete_many(outdated),
         lambda: d.delete_many(d.items()),
         lambda: d.delete_many(iter(d.snapshot().items())),
-        lambda: asyncio.run(d.aio.delete_many(d.aio.scan("p/"))),
+        lambda: asyncio.run(d.aio.delete_many(d.scan("p/"))),
         lambda: d.transact(lambda t: t.delete_many(t.scan("p/"))),
         lambda: d.transact(lambda t: t.delete_many(t.items())),
     ]
@@ -424,6 +424,7 @@ def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
         leadership.stop()
 
 
+@pytest.mark.needs_copy("repr never asks the node")
 def test_repr_shows_the_content(d: Dict) -> None:
     """`repr` shows the content, as with `dict`, and so do the views."""
     d.update({"a": 1, "b": [1, 2]})
@@ -433,6 +434,7 @@ def test_repr_shows_the_content(d: Dict) -> None:
     assert repr(d.items()) == "Items([('a', 1), ('b', [1, 2])])"
 
 
+@pytest.mark.needs_copy("repr never asks the node")
 def test_repr_is_short(d: Dict) -> None:
     """`repr` stays short, however many and large the values are, and works with ints of any size."""
     d.update({("k" * 1000, number): ["x" * 50_000, 10**5000, {"a": b"y" * 1000}] * 10 for number in range(20)})

@@ -144,6 +144,7 @@ def test_a_versioned_value_has_its_ttl(d: Dict) -> None:
     assert lasting is not None and lasting.ttl is None and repr(lasting).endswith(f"revision={revision + 1})")
 
 
+@pytest.mark.needs_copy("it is about reads from memory", part_will_do=True)
 def test_value_and_ttl_are_of_one_moment(d: Dict) -> None:
     """While a key is replaced again and again, `versioned` returns each value with the ttl that belongs to it."""
     stop = threading.Event()
@@ -238,6 +239,7 @@ def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> No
         assert d.get("brief", linearizable=True) is None
 
 
+@pytest.mark.needs_copy("it reads a ttl while the node stands still")
 def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None:
     """A linearizable read returns no expired key, even while the node's thread is busy and can't remove the key."""
     d.set("brief", 1, ttl=0.1)
@@ -249,6 +251,7 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
     assert d.get("brief", linearizable=True) is None
 
 
+@pytest.mark.needs_copy("only the node knows what the read waits for")
 def test_a_read_that_times_out_behind_a_backlog_says_so(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names the keys that are still being removed, and doesn't blame the other members."""
     monkeypatch.setattr("replidict.machine.coordination.CoordinationState.needs_tick", False)

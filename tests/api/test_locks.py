@@ -340,6 +340,7 @@ def test_a_lost_lock_is_reported_while_the_node_stands_still(d: Dict) -> None:
             assert called.wait(60)
 
 
+@pytest.mark.needs_copy("only the node knows the holders")
 def test_holders_are_read_while_the_node_stands_still(d: Dict) -> None:
     """Reading who holds a lock doesn't wait for the node's thread. With `d.aio`, it would block the event loop."""
     with d.lock("still", info="me", ttl=60), ThreadPoolExecutor(1) as pool, standing_still(d):
@@ -386,7 +387,8 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
 def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
     threads and for coroutines."""
-    monkeypatch.setattr(d._core, "timeout", 0.1)
+    for core in (d._core, d.aio._core):
+        monkeypatch.setattr(core, "timeout", 0.1)
     called, leads = threading.Event(), threading.Event()
     led: list[Held] = []
 
@@ -522,6 +524,7 @@ def test_tokens_grow_across_restore(tmp_path: Path) -> None:
             assert held.token > last.token
 
 
+@pytest.mark.needs_copy("it changes the copy's table of locks")
 def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
     with d.lock("x"):

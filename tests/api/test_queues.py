@@ -30,7 +30,7 @@ from replidict.copy.key_ranges import pairs_in_order
 from replidict.copy.waiting import Waiter
 from replidict.copy.watch_history import Waiters
 from replidict.machine import commands as cmd
-from replidict.operations import queues
+from replidict.operations import answers
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
 from tests.support.clusters import Dict, cluster, wait_until
@@ -252,6 +252,7 @@ def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeyp
         assert (again.number, again.attempts) == (job.number, 2)
 
 
+@pytest.mark.needs_copy("it looks at the copy's table of waiting workers")
 def test_a_job_that_goes_from_thread_to_thread(d: Dict, jobs: Queue[Any]) -> None:
     """If a job passes from one thread to another, its current holder learns that its key was removed."""
     first = jobs.get()
@@ -270,7 +271,7 @@ def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pyte
     one."""
     d.update({f"jobs/{number:016}": number for number in (1, 2)})
     views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
-    monkeypatch.setattr(queues, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
+    monkeypatch.setattr(answers, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
     with d.queue("jobs/").get(timeout=60) as job:
         assert job.value == 1
 
@@ -351,6 +352,7 @@ def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
         assert (stream.last, len(stream)) == (count, count)
 
 
+@pytest.mark.needs_copy("it stops the copy in the middle of a log entry")
 def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
     stream, woken, taken = d.stream("s/"), threading.Event(), list[Any]()
@@ -389,7 +391,9 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
     with stream.follow(after=0) as entries:
         for n in range(5):
             stream.append(n)
-        with pytest.raises(HistoryLost, match=r"entry 4 .* was removed before"):
+        if copy_of(d).prefixes is not None:  # this follower has fetched its first page when it was opened
+            assert [next(entries).number, next(entries).number] == [4, 5]
+        with pytest.raises(HistoryLost, match=r"entry [46] .* was removed before"):
             next(entries)
     with stream.follow(after=500) as entries, pytest.raises(HistoryLost, match="never had an entry 500"):
         next(entries)
@@ -448,7 +452,7 @@ def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pyt
     with d.stream("s/").follow(after=0) as entries:
         with monkeypatch.context() as patch:
             patch.setattr(streams, "entries_of", Mock(side_effect=AssertionError))
-            patch.setattr(queues, "entries_of", Mock(side_effect=AssertionError))
+            patch.setattr("replidict.operations.entries.entries_of", Mock(side_effect=AssertionError))
             assert [next(entries).value for _ in range(3)] == [1, 2, 3]
         assert entries.next(timeout=0) is None
 
@@ -508,7 +512,7 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
     assert (job.value, job.attempts) == ("c", 2)
     await job.give_back()
     await (await jobs.get(timeout=60)).done()
-    assert len(jobs) == 0 and a["result"] == "b"
+    assert len(d.queue("jobs/")) == 0 and await a.get("result") == "b"
     with pytest.raises(queue.Empty):
         await jobs.get(block=False)
     async with stream.follow() as entries:

@@ -156,6 +156,7 @@ def test_a_key_that_can_not_be_there_is_absent(d):
     ],
     ids=["scan", "watch", "watch a prefix", "aio"],
 )
+@pytest.mark.needs_copy("aio.watch can't ask the node for the key")
 def test_warnings_about_patterns_look_at_the_own_keys(d, call):
     """What looks like a pattern causes a warning only if the sub-dict has no such key, whatever the whole dict has."""
     users = d.sub("u/")

@@ -152,7 +152,10 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
         lambda t: t["b"], lambda t: t["a"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.pop("b"),
     ]  # fmt: skip
     firsts: list[Callable[[T], object]] = [lambda t: t["a"], len]
-    for first, second in itertools.product(firsts, reads):
+    pairs = list(itertools.product(firsts, reads))
+    if not copy_of(d).copies("a"):
+        del pairs[1]  # the same key is not read through the node again
+    for first, second in pairs:
         with pytest.raises(TransactionConflict), d.transaction() as t:
             first(t)
             d["a"] = d["a"] + 1
@@ -161,6 +164,7 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
             pytest.fail("the body went on")
 
 
+@pytest.mark.needs_copy("it replaces the copy's keys")
 def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A body that has read the old state sees nothing of a snapshot, not even while the node loads it."""
     machine = copy_of(d).machine

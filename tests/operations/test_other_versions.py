@@ -51,6 +51,7 @@ def test_every_write_keeps_drops_or_warns(any_dict, write):
     for keep_unknown in (True, False, None, None):
         any_dict["orders/new/k"] = STORED
         view = any_dict.sub("orders/", type=Order, keep_unknown=keep_unknown).sub("new/")
+        assert "k" in view  # without a copy, only values that were read can cause a warning
         is_first = not any_dict._core.keyspace.warned
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")

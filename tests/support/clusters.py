@@ -46,22 +46,32 @@ def credentials() -> dict[str, Any]:
     return {"secret": SECRET} if mode == "secret" else {}
 
 
+KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
+"""How a dict reaches its node, and what it copies."""
+
+HALF_OF_THE_KEYS = list("acegikmoqsuwy")
+"""The prefixes of a partial copy, so that most tests use both keys that are copied and keys that are not."""
+
+
 @contextmanager
 def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
     """Open a single node. If the kind is "attached" or "connected", yield a second dict that uses the node, as one in
-    another process would. Only a node with a connected dict has a network."""
+    another process would. Only a node with a connected dict has a network. See `KINDS`."""
+    kind, _, copied = kind.partition("-")
+    copy = {"": True, "part": HALF_OF_THE_KEYS, "none": False}[copied]
     if sys.platform == "win32" and kind == "attached":
         pytest.skip("processes can't share a dict")
     with ExitStack() as opened:
         if kind == "connected":
             [address] = free_addresses(1)
             opened.enter_context(ReplicatedDict(path, address=address, **arguments, **credentials()))
-            yield opened.enter_context(ReplicatedDict[Any, Any].connect(address, **arguments, **credentials()))
+            connected = ReplicatedDict[Any, Any].connect(address, copy=copy, **arguments, **credentials())
+            yield opened.enter_context(connected)
             return
         d = opened.enter_context(ReplicatedDict[Any, Any](path, **arguments))
         if kind == "attached":
             let_attach(d)
-            d = opened.enter_context(ReplicatedDict[Any, Any](path, share=True, **arguments))
+            d = opened.enter_context(ReplicatedDict[Any, Any](path, share=True, copy=copy, **arguments))
         yield d
 
 

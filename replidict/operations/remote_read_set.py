@@ -1,0 +1,187 @@
+"""The reads of a transaction in a process that copies only some keys.
+
+Rules:
+
+1. As long as a transaction reads only copied keys, it needs no node.
+2. After that, the node checks that a new read fits the earlier ones. A few earlier reads are sent along with each
+   query. Many are only sent, in a query of their own, if the revisions don't show that the new read fits.
+3. A coroutine's transaction can't wait in its body. So `Answers` ends the body, which runs again with the answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Answer
+from replidict.copy.key_ranges import within_a_step
+from replidict.copy.queries import Expected, Find, Query, encode_query
+from replidict.copy.waiting import Steps, Waiter
+from replidict.errors import ReplidictError
+from replidict.machine.codec import decode_key
+from replidict.machine.key_range import range_after
+from replidict.machine.outcomes import Item
+from replidict.machine.transactions import summaries
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.read_set import Changed, ReadSet, is_storable
+
+FEW = 64
+"""Up to this many earlier reads are sent along with each query (rule 2)."""
+
+
+class Unanswered(BaseException):
+    """Ends the body of a coroutine's transaction, which needs the answer to `query`. `except Exception` does not catch
+    it."""
+
+    def __init__(self, query: Query) -> None:
+        super().__init__()
+        self.query = query
+
+
+class Answers:
+    """The answers for the runs of a body that belong to one attempt (rule 3)."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, Answer] = {}
+        self.missing: Query | None = None
+        """The query that has ended the body, or None."""
+
+    def ask(self, query: Query, seconds: float | None = None) -> Answer:
+        """Return the answer to a query, or raise `Unanswered`."""
+        answer = self._known.get(encode_query(query))
+        if answer is None:
+            self.missing = self.missing or query
+            raise Unanswered(query)
+        return answer
+
+    def fetch(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Get the missing answer. `seconds` is the time that is left."""
+        query, self.missing = self.missing, None
+        assert query is not None
+        if seconds <= 0:
+            raise ReplidictError(
+                f"this transaction ran out of time after reading {len(self._known):,} keys that are not copied, and "
+                "nothing was written. Its function runs again for each such key, so it must read the same keys each "
+                "time, and not too many: choose random keys outside of it, or add their prefix to copy="
+            )
+        self._known[encode_query(query)] = yield from waiter.ask(query, seconds)
+
+
+class RemoteReadSet(ReadSet):
+    """A `ReadSet` for a partial copy."""
+
+    def __init__(self, copy: DictCopy, keyspace: Keyspace) -> None:
+        super().__init__(keyspace)
+        self._copy = copy
+        self._needs_node = False  # rule 1
+        self._has_caught_up = False
+
+    @override
+    def stale(self) -> bool:
+        """Once the node is needed, this only says what it has reported."""
+        return self.changed is not None if self._needs_node else super().stale()
+
+    @override
+    def explains_error(self) -> bool:
+        if self._needs_node and self.has_read and not self._has_caught_up:
+            with suppress(Changed, ReplidictError):
+                self._confirm()
+        return self.stale()
+
+    @override
+    def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        self._has_caught_up = True
+        if not self._needs_node:
+            yield from super().catch_up(waiter, seconds)
+        elif self.changed is None:
+            self._note((yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)))
+
+    @override
+    def find(self, key: Hashable) -> Item | None:
+        is_copied, machine = self._copy.copies(key), self._machine
+        if (is_copied and not self._needs_node) or self.copy_with(key if isinstance(key, str) else "") is not None:
+            return super().find(key)
+        if (encoded := self.found(key)) is None:
+            return None
+        if (seen := self._seen.get(key)) is not None:
+            return None if isinstance(seen, bytes) else seen
+        self._needs_node, is_checked = True, not is_copied and len(self._seen) <= FEW
+        if is_copied:
+            revision, item = within_a_step(machine, lambda: machine.find(key))
+            is_exact = revision == machine.revision
+        else:
+            answer = self._checked(Find([encoded])) if is_checked else self._keyspace.ask(Find([encoded]))
+            revision, item, is_exact = answer.revision, next(iter(answer.rows), None), True
+        self._seen[key] = encoded if item is None else item
+        is_older = item is not None and item.revision <= self.revision <= revision
+        if not (is_older or (is_exact and revision == self.revision)):
+            self._confirm()
+        return item
+
+    @override
+    def deadline(self, key: Hashable, item: Item) -> int | None:
+        return self._copy.deadline_of(item)
+
+    @override
+    def count(self, present: Mapping[Hashable, bool]) -> int:
+        added = sum(there - (self.find(key) is not None) for key, there in present.items())
+        self._needs_node = True
+        count = self._checked(Find([])).count
+        self.ranges, self.whole = {}, True
+        return count + added
+
+    @override
+    def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        if prefix or limit is not None:
+            self._needs_node = self._needs_node or not self._copy.copies(prefix)
+            return super().page(prefix, after, limit, reverse)
+        items = self.everything("")
+        return [(key, items[key]) for key in sorted(range_after("", after, reverse).among(items), reverse=reverse)]
+
+    @override
+    def _copy_all(self) -> Mapping[Hashable, Item]:
+        self._needs_node = True
+        revision, items = self._keyspace.fetch_all()
+        if self.has_read and revision != self.revision:
+            keys = self._changed_keys(items.get)
+            if keys or self.whole or (self.ranges and summaries(items, self.ranges) != [*self.ranges.values()]):
+                self.changed = keys
+                raise Changed
+        self.revision, self.ranges = revision, {}
+        return items
+
+    @override
+    def _confirm(self) -> None:
+        if not self._needs_node:
+            super()._confirm()
+        else:
+            self._checked(Find([]))
+
+    @override
+    def _compare(self) -> list[Hashable] | None:
+        return None if self._needs_node else super()._compare()
+
+    def _checked(self, query: Find) -> Answer:
+        """Return the answer to a query, or raise `Changed` if it doesn't fit the earlier reads."""
+        if self.changed is None:
+            answer = self._keyspace.ask(Find(query.keys, self._expected() if self.has_read else None))
+            if self._note(answer):
+                return answer
+        raise Changed
+
+    def _note(self, answer: Answer) -> bool:
+        """Record whether the earlier reads were still valid at the revision of an answer, and return that."""
+        if answer.changed is None:
+            self.revision = answer.revision
+        else:
+            self.changed = [*map(decode_key, answer.changed)]
+        return answer.changed is None
+
+    def _expected(self) -> Expected:
+        if self.whole or not all(map(is_storable, self.ranges)):
+            return Expected(self.checks, self.revision)
+        return Expected(self.checks, None, [(keys, *seen) for keys, seen in self.ranges.items()])

@@ -1,0 +1,321 @@
+"""The copy of a process that keeps only the keys with certain prefixes (`copy=`). It applies effects, not the log.
+
+Rules:
+
+1. The state machine holds the copied keys, the revision and the deadlines of some leases. It applies no commands.
+2. An update is applied as a whole, and the keys first. So a caller that gets an answer or an event finds the copy at
+   least as new.
+3. New watches and pins are sent before any later write or read, so that they include its effect.
+4. After reconnecting, the process gets its keys, leases and requests again, and repeats its unanswered writes and
+   queries. Its watches continue from the history of the new node.
+5. If the first node sends the whole state instead, the cluster can't serve effects yet. The copy then has all keys for
+   good, and behaves like any `RemoteCopy`.
+6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Hashable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from math import inf
+from operator import itemgetter
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.copy import effects as fx
+from replidict.copy.queries import pack_text
+from replidict.copy.watch_history import Cursor, Interest
+from replidict.errors import ReplidictError, StorageError
+from replidict.machine.codec import Codec
+from replidict.machine.equality import canonical_key, canonical_keys
+from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Refusal, SessionOpened
+from replidict.machine.state_machine import StateMachine
+from replidict.options import Options
+from replidict.protocol import copy_messages as msg
+from replidict.remote.link import NodeLink, decoded
+from replidict.remote.remote_copy import RemoteCopy
+from replidict.remote.remote_reads import RemoteReads
+from replidict.remote.remote_watches import RemoteWatches
+from replidict.runtime.logging_thread import Logger
+from replidict.status import Status
+from replidict.transport.framing import WireError
+
+logger = Logger(__name__)
+
+
+class PartialCopy(RemoteCopy):
+    """The copy of one attached or connected process, with only some keys."""
+
+    reads: RemoteReads
+    may_be_partial = True
+
+    def __init__(
+        self,
+        codec: Codec,
+        options: Options,
+        wake: Callable[[], None],
+        link: Callable[[StateMachine], NodeLink],
+        prefixes: tuple[str, ...],
+    ) -> None:
+        """No prefix may begin with another one."""
+        self._wanted = prefixes
+        super().__init__(codec, options, wake, link)
+
+    @override
+    def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        super()._begin(machine, link, wake)
+        self.prefixes = self._wanted
+        self._next_number = count(1).__next__
+        self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
+        self._watches = RemoteWatches(machine, self._options, self._next_number)
+        self._pins: dict[int, bytes] = {}
+        self._pinned: set[Hashable] = set()  # the keys of the pins that the node knows
+        self._new_pins: deque[int] = deque()
+        self._ended_pins: deque[int] = deque()
+        self._update: list[fx.Effect] = []
+        self._progress: fx.Progress | None = None
+        self._standings: dict[int, fx.Standing] = {}
+        self._series: set[str] = set()
+        self._standing_in_machine, self.locks.standing_of = self.locks.standing_of, self._standing_of
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @override
+    def status(self) -> Status:
+        status, progress = super().status(), self._progress
+        if progress is None:
+            return status
+        keys, leases, locks, waiting, expired = progress.counts
+        status = replace(status, keys=keys, leases=leases, locks=locks, waiting=waiting, expired=expired)
+        return replace(status, watchers=self._watches.count)
+
+    @override
+    def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
+        if self.prefixes is None:
+            return super().cursor(interest, wake, after)
+        cursor = self._watches.open(interest, wake, self.shown_revision if after is None else after)
+        self._wake()
+        return cursor
+
+    @override
+    def last_read(self, key: bytes) -> bytes | None:
+        return self.reads.recent.get(key)
+
+    @override
+    def pin(self, key: bytes) -> Callable[[], object]:
+        number = self._next_number()
+        self._pins[number] = key
+        self._new_pins.append(number)
+        return partial(self._ended_pins.append, number)
+
+    @override
+    def lease_has_keys(self, lease: int) -> bool:
+        """Only pinned keys count."""
+        if self.prefixes is None:
+            return super().lease_has_keys(lease)
+        rows = map(self.machine.items.get, self._pinned)
+        return any(isinstance(row, fx.Row) and row.lease == lease for row in rows)
+
+    @property
+    @override
+    def lock_names(self) -> Collection[str]:
+        """Only the locks of transactions, as of the last update."""
+        return super().lock_names if self._progress is None else self._progress.transact_locks
+
+    @property
+    @override
+    def known_series(self) -> Collection[str]:
+        return super().known_series if self.prefixes is None else self._series
+
+    @override
+    def note_series(self, prefix: str) -> None:
+        self._series.add(prefix)
+
+    @override
+    def has_job(self, request: int) -> bool:
+        standing = self._standing_of(request, None)
+        return standing.token is not None or standing.reserved
+
+    def _standing_of(self, request: int, lock_name: str | None) -> fx.Standing:
+        if self.prefixes is None:
+            return self._standing_in_machine(request, lock_name)
+        return self._standings.get(request) or fx.Standing(request, taken_away=self.why_taken_away(request))
+
+    # -- messages to the node -----------------------------------------------------------------------------------------
+
+    @override
+    def subscription(self) -> msg.Subscribe | None:
+        if self.prefixes is None:
+            return None
+        self._forget_ended()
+        self._new_pins.clear()
+        prefixes = [*map(pack_text, self.prefixes)]
+        pins = self._pin([*self._pins])
+        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*self.leases.held], self.locks.open)
+
+    @override
+    def before_sending(self) -> None:
+        """Send new watches and pins (rule 3)."""
+        if (self._new_pins or self._watches.new) and self.prefixes is not None and self.has_state:
+            numbers = [self._new_pins.popleft() for _ in range(len(self._new_pins))]
+            self.link.post(msg.Subscribe(self._watches.take_new(), self._pin(numbers)))  # or with the next connection
+
+    def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
+        pins = [(number, self._pins[number]) for number in numbers if number in self._pins]
+        self._pinned.update(canonical_key(key) for _, key in pins)
+        return pins
+
+    def _forget_ended(self) -> list[int]:
+        """Forget the watches, pins and queries that nobody needs any more, and return their numbers."""
+        numbers = [self._ended_pins.popleft() for _ in range(len(self._ended_pins))]
+        if numbers:
+            for number in numbers:
+                self._pins.pop(number, None)
+            ended = self._pinned - {*map(canonical_key, [*self._pins.values()])}
+            self._pinned -= ended
+            if self.prefixes is not None:
+                self.machine.mirror({key: None for key in ended if not self.copies(key)}, self.machine.revision)
+        return numbers + self._watches.take_closed() + self.reads.take_abandoned()
+
+    @override
+    def step(self) -> None:
+        self.before_sending()
+        super().step()
+        self._watches.wake()
+
+    @override
+    def idle_until(self) -> float:
+        return -inf if self._watches.new and self.has_state and self.read_only is None else super().idle_until()
+
+    @override
+    def _hide_expired(self) -> bool:
+        return self.prefixes is None and super()._hide_expired()
+
+    # -- messages from the node ---------------------------------------------------------------------------------------
+
+    @override
+    def on_disconnected(self) -> None:
+        super().on_disconnected()
+        self._update = []
+        self.reads.on_disconnected()
+        self._watches.on_disconnected()
+
+    @override
+    def on_message(self, message: msg.ForCopy) -> None:
+        if isinstance(message, msg.Effects) and self.prefixes is not None:
+            for effect in decoded(fx.decode_effects, message.effects):
+                if type(effect) is fx.Page:
+                    self.reads.on_page(effect)
+                elif type(effect) is fx.Progress:
+                    update, self._update = self._update, []
+                    self._apply_update(update, effect)
+                else:
+                    self._update.append(effect)
+            return
+        if isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:
+            self._copy_everything()
+        elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()) and self.prefixes is not None:
+            self.link.post(msg.Cancel(ended))
+        super().on_message(message)
+
+    def _copy_everything(self) -> None:
+        """Handle a node that sends the log (rule 5)."""
+        if self.has_state:
+            raise StorageError(
+                f"the node {self.link.address} runs an older release of replidict now, which can't serve copy=: "
+                "upgrade it, or open this dict again"
+            )
+        logger.warning(
+            "%s: this process copies the whole dict, in spite of copy=, because the cluster is not at feature level %d "
+            "yet. Upgrade all members and programs, and then open this dict again",
+            self.link.address,
+            msg.EFFECTS_LEVEL,
+        )
+        self.prefixes, self.reads.asks_node = None, False
+
+    def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
+        machine, before = self.machine, self._progress
+        if progress.index < machine.applied_index and self.has_state:
+            raise WireError("protocol", "an update that is older than this copy")
+        kinds: dict[type, list[Any]] = defaultdict(list)
+        for effect in update:
+            kinds[_GROUPS.get(type(effect), type(effect))].append(effect)
+        if progress.system_rows is not None:
+            machine.use_settings(progress.system_rows)
+        self._apply_leases(kinds[fx.LeaseState], progress)
+        self._apply_keys(kinds[fx.Row], progress)
+        if self._pinned and not progress.is_whole:
+            self._keep_history(kinds[fx.Row])
+        machine.applied_index, self._progress = progress.index, progress
+        if progress.is_whole or before is None or before.destroyed != progress.destroyed:
+            self._series = set()
+        self._apply_standings(kinds[fx.Standing])
+        self._watches.on_update(kinds[fx.Watching], kinds[fx.WatchEvent], progress.revision)
+        for outcome in kinds[fx.BatchOutcome]:
+            self.proposals.on_outcome(_outcome_of(outcome))
+        if progress.is_whole:
+            self.on_snapshot_installed()
+            self.has_state = self.reads.is_served = True
+        elif kinds[fx.LeaseState] or kinds[fx.Standing]:
+            leases = dict.fromkeys(f"lease:{each.lease}" for each in kinds[fx.LeaseState])
+            self.on_changes(Changes(system_rows=leases, requests=tuple(each.request for each in kinds[fx.Standing])))
+        for answer in kinds[fx.Answer]:
+            self.reads.on_answer(answer)
+
+    def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress) -> None:
+        changed: dict[Hashable, Item | None] = {}
+        for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
+            if self.copies(key) or key in self._pinned:  # the node may not know yet that a pin has ended
+                changed[key] = effect if type(effect) is fx.Row else None
+        rows = sorted([(row.position, key, row) for key, row in changed.items() if row is not None], key=itemgetter(0))
+        stored = {key: row for _, key, row in rows}  # new keys must be added in insertion order
+        if progress.is_whole:
+            self.machine.mirror_all(stored, progress.revision)
+        else:
+            removed: dict[Hashable, Item | None] = {key: None for key, row in changed.items() if row is None}
+            self.machine.mirror(removed | stored, progress.revision)
+
+    def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
+        """Record when pinned keys were stored (rule 6)."""
+        history = self.history
+        for each in effects:
+            if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:
+                history.keep([KeyChange(each.position, each.key, each.value, each.revision, None, "set")])
+                history.newest = history.announced = each.revision
+
+    def _apply_leases(self, states: list[fx.LeaseState], progress: fx.Progress) -> None:
+        clock = self.machine.coordination.clock
+        if progress.is_whole:
+            clock.leases.remove_all([*clock.leases.entries.keys() - {each.lease for each in states}])
+        for each in states:
+            clock.leases.set(each.lease, each.deadline)
+        clock.now = progress.clock
+
+    def _apply_standings(self, standings: list[fx.Standing]) -> None:
+        for each in standings:
+            if each.taken_away is not None:
+                self.machine.coordination.queues.note_loss(each.request, each.taken_away)
+            if each.token is None and not each.waits:
+                self._standings.pop(each.request, None)
+            else:
+                self._standings[each.request] = each
+
+    @override
+    def stop(self, failure: ReplidictError) -> None:
+        super().stop(failure)
+        self._watches.wake_all()
+
+
+_GROUPS: dict[type, type] = {fx.Removed: fx.Row, fx.SessionOutcome: fx.BatchOutcome}
+"""The kinds of effect that must stay in order with another kind."""
+
+
+def _outcome_of(effect: fx.SessionOutcome | fx.BatchOutcome) -> SessionOpened | BatchApplied:
+    if isinstance(effect, fx.SessionOutcome):
+        return SessionOpened(effect.nonce, effect.session)
+    results = effect.results
+    return BatchApplied(effect.session, effect.sequence, Refusal[results] if isinstance(results, str) else results)

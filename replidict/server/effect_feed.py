@@ -1,0 +1,688 @@
+"""Sends effects (see `copy.effects`) to the processes that copy only some keys, and answers their queries.
+
+Rules:
+
+1. A write that doesn't concern a process costs nothing for it. Indexes lead from a key, batch, lease or request to the
+   processes that it concerns, and only those are woken.
+2. An update describes one moment, and an answer is part of an update that is at least as new. So changes and answers
+   reach a process in one order.
+3. Nothing piles up for a process that doesn't read. Its changes wait in the node's history, and if that drops them, the
+   process gets its keys again, and its watches are told. It runs one scan at a time, which keeps a reference to each
+   key, but no view of the dict.
+4. Each step does a limited amount of work. The pages of a scan never delay an update.
+5. A process gets the outcomes of the batches that it has sent on this connection, and no others. It resends a batch
+   after reconnecting, and the copy returns the results of the original.
+6. A partial copy knows nothing of keys that are hidden before they expire. So an answer that may lack such keys waits
+   until they are removed, unless there is no leader to do that.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain, islice
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from replidict.copy import effects as fx
+from replidict.copy.calls import is_current
+from replidict.copy.locks import standing_in
+from replidict.copy.queries import Pairs, Query, decode_query, unpack_text
+from replidict.copy.reads import Read
+from replidict.copy.watch_history import Interest, Tap
+from replidict.errors import ReplidictError
+from replidict.machine import commands as cmd
+from replidict.machine.equality import canonical_key
+from replidict.machine.key_range import KeyRange, range_after
+from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
+from replidict.machine.state_machine import SETTINGS, StateMachine
+from replidict.node.raft_node import RaftNode
+from replidict.operations.answers import answer_to, is_quick, row_of
+from replidict.protocol import copy_messages as msg
+from replidict.protocol.failures import pack
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Workers
+from replidict.server.request_handler import NO_THREAD, in_parts
+from replidict.transport.framing import FrameConnection, WireError
+
+logger = Logger(__name__)
+
+CHUNK_BYTES = 256 * 1024
+"""The size of a message, and the unit in which work is counted (rule 4)."""
+
+EFFECT_BYTES = 256
+"""What each effect counts as, besides its key and values."""
+
+SEARCH_AT_ONCE = 4000
+"""How many keys or changes are searched in one go."""
+
+PENDING_MAX = 10_000
+"""A process is disconnected if it has this many unanswered queries or batches."""
+
+RETIMED_MAX = 10_000
+"""If a process has not been told of this many new deadlines, it gets all its keys again instead."""
+
+Named = TypeVar("Named")
+
+Stream = Iterator[fx.Effect | None]
+"""Effects that are made as they are sent. None ends a chunk, because there is more to search."""
+
+
+class Gathering:
+    """Collects the items in some ranges, or all items, as they are now. In a large dict, that takes several steps."""
+
+    def __init__(self, machine: StateMachine, ranges: Sequence[KeyRange] | None) -> None:
+        self.items: list[Item] = []
+        self._bounds = None if ranges is None else [each.bounds() for each in ranges]
+        self._rest: Iterator[tuple[Hashable, Item]] | None = None
+        if ranges is not None and (few := _few_in(machine, ranges)) is not None:
+            self.items = [machine.items[key] for key in few]
+        else:
+            self._rest = iter(machine.pairs())
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `items` is complete."""
+        return self._rest is None
+
+    def advance(self) -> None:
+        """Search some more keys."""
+        part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
+        if len(part) < SEARCH_AT_ONCE:
+            self._rest = None
+        if self._bounds is None:
+            self.items += [item for _, item in part]
+        for first, behind in self._bounds or ():
+            self.items += [
+                item for key, item in part if type(key) is str and first <= key and (behind is None or key < behind)
+            ]
+
+    def wait(self) -> Iterator[None]:
+        """Yield None until all items are collected."""
+        while not self.is_done:
+            yield None
+
+
+def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> list[str] | None:
+    """Return the keys in these ranges, or None if there are many, or if the sorted index can't be used right now."""
+    index, found = machine.key_index, list[str]()
+    for each in ranges:
+        if index is None or not index.filled or index.queued > SEARCH_AT_ONCE:
+            return None
+        keys = index.within(each, SEARCH_AT_ONCE + 1 - len(found), timeout=0.0)
+        if keys is None or len(found) + len(keys) > SEARCH_AT_ONCE:
+            return None
+        found += keys + each.among(machine.hidden)
+    return found
+
+
+class EffectFeeds:
+    """The feeds of one node, with the indexes of rule 1. Only the node's thread may use it."""
+
+    def __init__(self, node: RaftNode, workers: Workers) -> None:
+        """`workers` answer the queries that may take long."""
+        self.node, self.workers = node, workers
+        self.feeds: dict[EffectFeed, None] = {}
+        self.of_outcome: dict[tuple[int, int] | bytes, EffectFeed] = {}
+        """Who waits for a batch, by its session and sequence number, or for a session, by its nonce."""
+        self.of_lease: dict[int, dict[EffectFeed, None]] = {}
+        self.of_request: dict[int, dict[EffectFeed, None]] = {}
+        self.of_prefix: dict[str, dict[EffectFeed, None]] = {}
+        self.of_pin: dict[Hashable, dict[EffectFeed, None]] = {}
+        self.destroyed = 0
+        self.transact_locks: list[str] = []
+
+    def open(self, connection: FrameConnection, wake: Callable[[], None]) -> EffectFeed:
+        """Return a feed for a process. `wake` is called when its `send` has something to do."""
+        if not self.feeds:
+            self.node.observers += (self,)
+            self._find_transact_locks()
+        feed = EffectFeed(self, connection, wake)
+        self.feeds[feed] = None
+        return feed
+
+    def close(self, feed: EffectFeed) -> None:
+        """Forget the feed of a process that has gone."""
+        feed.end()
+        del self.feeds[feed]
+        if not self.feeds:
+            self.node.observers = tuple(each for each in self.node.observers if each is not self)
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Pass an outcome on to the process that waits for it."""
+        if outcome is not None:
+            name = outcome.nonce if isinstance(outcome, SessionOpened) else (outcome.session, outcome.sequence)
+            if (feed := self.of_outcome.get(name)) is not None:
+                feed.on_outcome(name, outcome)
+
+    def on_changes(self, changes: Changes) -> None:
+        """Tell the feeds of the leases, requests and deadlines that have changed."""
+        for row, data in changes.system_rows.items():
+            kind, _, name = row.partition(":")
+            if kind == "lease":
+                for feed in self.of_lease.get(int(name), ()):
+                    feed.on_lease(int(name))
+            elif kind == "series":
+                self.destroyed += data is None
+            elif kind == "lock" and name.startswith(fx.TRANSACT_LOCK):
+                self.transact_locks = [each for each in self.transact_locks if each != name] + [name] * bool(data)
+        for request in changes.requests:
+            for feed in self.of_request.get(request, ()):
+                feed.on_request(request)
+        for key in changes.retimed:
+            copying = (feeds for prefix, feeds in self.of_prefix.items() if type(key) is str and key.startswith(prefix))
+            for feed in chain(self.of_pin.get(key, ()), *copying):
+                feed.on_retimed(key)
+
+    def on_snapshot_installed(self) -> None:
+        """Send everything again, because the entries that led to this state are unknown."""
+        self._find_transact_locks()
+        for feed in self.feeds:
+            feed.begin_again()
+
+    def _find_transact_locks(self) -> None:
+        self.transact_locks = [name for name in self.node.lock_names if name.startswith(fx.TRANSACT_LOCK)]
+
+
+class EffectFeed:
+    """The effects for one process."""
+
+    def __init__(self, feeds: EffectFeeds, connection: FrameConnection, wake: Callable[[], None]) -> None:
+        self._feeds, self._node, self._machine = feeds, feeds.node, feeds.node.machine
+        self._connection, self._wake = connection, wake
+        # What the process has asked for.
+        self._prefixes: tuple[str, ...] = ()
+        self._pins: dict[int, Hashable] = {}
+        self._watches: dict[int, Tap] = {}
+        self._taps: dict[str | int, Tap] = {}  # of the copied keys, by prefix or by the number of the pin
+        self._leases: set[int] = set()
+        self._requests: dict[int, str | None] = {}
+        self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
+        # What the next update must have.
+        self._has_news = self._needs_whole = True
+        self._owed_index = 0
+        self._changed_watches: dict[int, bool] = {}  # True for those that are not confirmed yet
+        self._changed_leases: set[int] = set()
+        self._changed_requests: dict[int, None] = {}
+        self._changed_keys: dict[Hashable, None] = {}  # copied keys that have changed without an event
+        self._outcomes: list[fx.Effect] = []
+        self._quick: dict[int, Query] = {}
+        self._answers: dict[int, tuple[int, fx.Answer]] = {}  # each with the index from which on it may be sent
+        # Queries that are not ready for an update.
+        self._reads: dict[int, Read] = {}
+        self._scans: dict[int, Query] = {}
+        self._scanning: int | None = None
+        self._is_working = False
+        # What is being sent.
+        self._update: Stream | None = None
+        self._pages: Stream | None = None
+        self._gatherings: deque[Gathering] = deque()
+        self._index = -1
+        self._settings: list[bytes | None] = []
+
+    # -- messages from the process ------------------------------------------------------------------------------------
+
+    def subscribe(self, wanted: msg.Subscribe) -> None:
+        """Add to what the process is told."""
+        history, feeds = self._node.history, self._feeds
+        history.follow()
+        for prefix in {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}:
+            self._prefixes += (prefix,)
+            self._taps[prefix] = Tap(history, Interest(prefix=prefix), self._notify, history.newest, is_watch=False)
+            self._node.keeps_index = True
+            _add(feeds.of_prefix, prefix, self)
+        self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
+        for number, encoded in wanted.pins:
+            key = self._pins[number] = canonical_key(encoded)
+            self._taps[number] = Tap(history, Interest(frozenset([key])), self._notify, history.newest, is_watch=False)
+            self._changed_keys[key] = None
+            _add(feeds.of_pin, key, self)
+        for each in wanted.watches:
+            keys = None if each.key is None else frozenset([canonical_key(each.key)])
+            interest = Interest(keys, None if each.prefix is None else unpack_text(each.prefix))
+            wake = partial(self._on_watch, each.number)
+            self._watches[each.number] = Tap(history, interest, wake, each.after, is_watch=True)
+            self._changed_watches[each.number] = True
+        self._follow(wanted.leases, dict(wanted.requests))
+
+    def on_command(self, command: cmd.Batch | cmd.OpenSession) -> None:
+        """Wait for the outcome of a command that the process has sent (rule 5)."""
+        leases, requests = list[int](), dict[int, str | None]()
+        name = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
+        for operation in () if isinstance(command, cmd.OpenSession) else command.operations:
+            if isinstance(operation, cmd.OpenLease):
+                leases.append(operation.lease)
+            elif isinstance(operation, cmd.Acquire | cmd.TakeJob):
+                requests[operation.request] = operation.name if isinstance(operation, cmd.Acquire) else None
+        if len(self._sent) >= PENDING_MAX:
+            raise WireError("protocol", "it sends writes without waiting for the answers")
+        self._sent.setdefault(name, (leases, requests))
+        self._feeds.of_outcome[name] = self
+
+    def ask(self, message: msg.AskQuery) -> None:
+        """Accept a query."""
+        number, query = message.number, decode_query(message.query)
+        if len(self._reads) + len(self._quick) + len(self._scans) + len(self._answers) >= PENDING_MAX:
+            raise WireError("protocol", "it sends queries without waiting for the answers")
+        if not message.linearizable:
+            self._queue(number, query)
+            return
+
+        def confirmed() -> None:
+            if self._reads.pop(number, None) is None:
+                return
+            if read.error is None:
+                self._queue(number, query)
+            else:
+                self._finish(fx.Answer(number, error=pack(read.error)))
+
+        read = self._reads[number] = Read(confirmed, applied=True)
+        try:
+            if is_current(self._node):
+                read.answer()
+            else:
+                self._node.reads.submit(read)
+                self._node.engine.needs_replication = True  # a full step is not needed
+        except ReplidictError as error:  # the node is read-only
+            read.answer(error)
+
+    def cancel(self, numbers: Iterable[int]) -> None:
+        """End watches, pins and queries."""
+        for number in numbers:
+            if (tap := self._watches.pop(number, None) or self._taps.pop(number, None)) is not None:
+                tap.close()
+            if number in self._pins and (key := self._pins.pop(number)) not in self._pins.values():
+                _discard(self._feeds.of_pin, key, self)
+            if (read := self._reads.pop(number, None)) is not None:
+                read.abandoned = True
+            for table in (self._changed_watches, self._quick, self._scans, self._answers):
+                table.pop(number, None)
+            if number == self._scanning:
+                self._scanning = self._pages = None
+
+    def end(self) -> None:
+        """Remove this feed from all indexes."""
+        feeds = self._feeds
+        self.cancel([*self._watches, *self._pins, *self._reads, *self._scans])
+        self._scanning = self._pages = self._update = None
+        self._gatherings.clear()
+        for prefix in self._prefixes:
+            self._taps.pop(prefix).close()
+            _discard(feeds.of_prefix, prefix, self)
+        for lease in self._leases:
+            _discard(feeds.of_lease, lease, self)
+        for request in self._requests:
+            _discard(feeds.of_request, request, self)
+        for name in self._sent:
+            if feeds.of_outcome.get(name) is self:  # otherwise the process has sent it again on a newer connection
+                del feeds.of_outcome[name]
+
+    # -- news ---------------------------------------------------------------------------------------------------------
+
+    def report_progress(self, index: int = 0) -> None:
+        """Tell the process how far the node has got, now and once more when it has applied the log up to `index`."""
+        self._owed_index = max(self._owed_index, index, self._machine.applied_index)
+        self._has_news = self._has_news or self._machine.applied_index > self._index
+
+    @property
+    def has_watches(self) -> bool:
+        """Whether the process watches anything."""
+        return bool(self._watches)
+
+    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        """Report the outcome of a command, and follow the leases and requests that it has made."""
+        if isinstance(outcome, SessionOpened):
+            self._outcomes.append(fx.SessionOutcome(outcome.nonce, outcome.session))
+        else:
+            results = outcome.results
+            shown = results.name if isinstance(results, Refusal) else results
+            self._outcomes.append(fx.BatchOutcome(outcome.session, outcome.sequence, shown))
+            if results is Refusal.GAP:  # another copy of the batch may still be on its way
+                self._notify()
+                return
+        del self._feeds.of_outcome[name]
+        self._follow(*self._sent.pop(name))
+
+    def on_lease(self, lease: int) -> None:
+        """Report that a lease has changed."""
+        self._changed_leases.add(lease)
+        self._notify()
+
+    def on_request(self, request: int) -> None:
+        """Report that a request was granted or has ended."""
+        self._changed_requests[request] = None
+        self._notify()
+
+    def on_retimed(self, key: Hashable) -> None:
+        """Report that a copied key has a new deadline."""
+        self._changed_keys[key] = None
+        if len(self._changed_keys) > RETIMED_MAX:
+            self._changed_keys, self._needs_whole = {}, True
+        self._notify()
+
+    def begin_again(self) -> None:
+        """Send all keys, leases and requests with the next update."""
+        self._needs_whole = True
+        self._notify()
+
+    def _on_watch(self, number: int) -> None:
+        if number in self._watches:
+            self._changed_watches.setdefault(number, False)
+            self._notify()
+
+    def _notify(self) -> None:
+        self._has_news = True
+        self._wake()
+
+    def _follow(self, leases: list[int], requests: dict[int, str | None]) -> None:
+        self._changed_leases.update(leases)
+        self._changed_requests |= dict.fromkeys(requests)
+        self._requests |= requests
+        self._notify()
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def send(self) -> int:
+        """Do the next piece of work, and return its size, as for `CHUNK_BYTES`."""
+        work, connection = 0, self._connection
+        if self._gatherings:  # also if the connection is full (rule 3)
+            self._gatherings[0].advance()
+            work += CHUNK_BYTES
+            if self._gatherings[0].is_done:
+                self._gatherings.popleft()
+        if self._can_scan:
+            self._begin_scan()
+        if self._pages is not None and not connection.full:
+            self._pages, size = self._send_chunk(self._pages)
+            work += size
+        if self._update is None and self._needs_update and not connection.full:
+            self._update = self._begin_update()
+        if self._update is not None and not connection.full:
+            self._update, size = self._send_chunk(self._update)
+            work += size
+        return work
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether something is being sent or searched that takes more than one call of `send`."""
+        return self._update is not None or self._pages is not None or bool(self._gatherings)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `send` can do something now."""
+        sends = self._update is not None or self._pages is not None or self._needs_update
+        return bool(self._gatherings) or self._can_scan or (sends and not self._connection.full)
+
+    @property
+    def waits_for_entries(self) -> bool:
+        """Whether `send` may have work when more entries are applied, although `wake` is not called."""
+        return self._owed_index > self._index or bool(self._answers)
+
+    @property
+    def _needs_update(self) -> bool:
+        return self._has_news or self._machine.applied_index >= self._owed_index > self._index or bool(self._ready())
+
+    def _ready(self) -> list[int]:
+        """Return the numbers of the answers that may be sent (rule 6)."""
+        if not self._answers:
+            return []
+        applied, waits = self._machine.applied_index, self._node.engine.state.leader is not None
+        return [number for number, (index, _) in self._answers.items() if index <= applied or not waits]
+
+    def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
+        """Send the next effects of a stream. Returns the stream, or None if it has ended, and the amount of work."""
+        chunk, size, rest = list[fx.Effect](), 0, None
+        for effect in stream:
+            size += CHUNK_BYTES if effect is None else _size_of(effect)
+            if effect is not None:
+                chunk.append(effect)
+            if size >= CHUNK_BYTES:
+                rest = stream
+                break
+        if chunk:
+            self._connection.send(msg.encode(msg.Effects(fx.encode_effects(chunk))))
+        return rest, size
+
+    # -- updates ------------------------------------------------------------------------------------------------------
+
+    def _begin_update(self) -> Stream:
+        """Collect everything that the update needs from the present state (rule 2)."""
+        machine, history = self._machine, self._node.history
+        if history.waiters.opened:
+            history.follow()
+            history.wake()
+        pieces = self._pieces_of(self._taps.values())
+        is_whole, self._needs_whole = self._needs_whole or pieces is None, False
+        streams = [self._whole_copy() if is_whole or pieces is None else self._changes_of_copy(pieces)]
+        keys, self._changed_keys = self._changed_keys, {}
+        streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
+        watches, self._changed_watches = self._changed_watches, {}
+        streams += [self._events(number, is_new) for number, is_new in watches.items()]
+        rest = [*self._lease_states(), *self._standings(), *self._outcomes]
+        rest += [self._answers.pop(number)[1] for number in self._ready()]
+        rest += [self._answer(number, query) for number, query in self._quick.items()]
+        rest.append(self._progress(is_whole))
+        self._outcomes, self._quick, self._has_news, self._index = [], {}, False, machine.applied_index
+        return chain(*streams, rest)
+
+    def _pieces_of(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
+        """Take the new pieces of the history for these taps. Returns None if some were dropped."""
+        history = self._node.history
+        taken = [tap.take() for tap in taps if tap.first is not None]
+        firsts = [numbers.start for numbers in taken if numbers is not None]
+        if len(firsts) < len(taken):
+            return None
+        return [*map(history.piece, range(min(firsts, default=history.end), history.end))]
+
+    def _whole_copy(self) -> Stream:
+        self._changed_keys = dict.fromkeys(self._pins.values())
+        self._changed_leases |= self._leases
+        self._changed_requests |= dict.fromkeys(self._requests)
+        gathering = self._gather([KeyRange(prefix) for prefix in self._prefixes])
+        return chain(gathering.wait(), self._rows(gathering.items))
+
+    def _gather(self, ranges: Sequence[KeyRange] | None) -> Gathering:
+        gathering = Gathering(self._machine, ranges)
+        gathering.advance()
+        if not gathering.is_done:
+            self._gatherings.append(gathering)
+        return gathering
+
+    def _changes_of_copy(self, pieces: list[Sequence[KeyChange]]) -> Stream:
+        if not pieces:
+            return
+        prefixes, pins = self._prefixes, {*self._pins.values()}
+        for change in _search(pieces, lambda key: key in pins or (type(key) is str and key.startswith(prefixes))):
+            if change is None:
+                yield None
+            elif change.value is None:
+                yield fx.Removed(change.key)
+            else:
+                yield from self._rows([Item(change.key, change.value, change.revision, change.position)])
+
+    def _rows(self, items: Iterable[Item]) -> Stream:
+        """Describe copied keys. If a key is written before its row is made, the row has the deadline of that write,
+        which the next update brings."""
+        for item in items:
+            coordination = self._machine.coordination
+            expiring = coordination.leases.expiring.get(item.position)
+            deadline = None if expiring is None else coordination.clock.keys.get(item.position)
+            lease = None if expiring is None else expiring.lease
+            if lease is not None and lease not in self._leases:
+                yield self._lease_state(lease)
+            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, lease)
+
+    def _events(self, number: int, is_new: bool) -> Stream:
+        tap = self._watches[number]
+        after, pieces = tap.revision, self._pieces_of([tap])
+        if pieces is None:
+            return iter([fx.Watching(number, self._node.history.oldest)])
+        changes = _search(pieces, tap.interest.covers)
+        events = (_event(each, number) for each in changes if each is None or each.revision > after)
+        return chain([fx.Watching(number)] * is_new, events)
+
+    def _lease_states(self) -> list[fx.LeaseState]:
+        leases, self._changed_leases = self._changed_leases, set()
+        return [*map(self._lease_state, sorted(leases))]
+
+    def _lease_state(self, lease: int) -> fx.LeaseState:
+        """Describe a lease, and follow it for as long as it exists."""
+        deadline = self._machine.coordination.clock.leases.get(lease)
+        if deadline is None:
+            self._leases.discard(lease)
+            _discard(self._feeds.of_lease, lease, self)
+        else:
+            self._leases.add(lease)
+            _add(self._feeds.of_lease, lease, self)
+        return fx.LeaseState(lease, deadline)
+
+    def _standings(self) -> Iterator[fx.Standing]:
+        """Describe the requests that have changed, and follow them for as long as they exist."""
+        requests, self._changed_requests = self._changed_requests, {}
+        for request in requests:
+            standing = standing_in(self._machine, request, self._requests[request])
+            if standing.token is None and not standing.waits:
+                del self._requests[request]
+                _discard(self._feeds.of_request, request, self)
+            else:
+                _add(self._feeds.of_request, request, self)
+            yield standing
+
+    def _progress(self, is_whole: bool) -> fx.Progress:
+        machine, feeds = self._machine, self._feeds
+        coordination, locks = machine.coordination, machine.coordination.locks
+        settings, rows = [*map(machine.system_rows.get, SETTINGS)], None
+        if settings != self._settings:
+            self._settings = settings
+            rows = {name: data for name, data in zip(SETTINGS, settings, strict=True) if data is not None}
+        return fx.Progress(
+            index=machine.applied_index,
+            revision=machine.revision,
+            clock=coordination.clock.now,
+            counts=(
+                len(machine.items),
+                len(coordination.leases.open),
+                locks.holders,
+                locks.waiters,
+                coordination.expired,
+            ),
+            destroyed=feeds.destroyed,
+            transact_locks=feeds.transact_locks,
+            is_whole=is_whole,
+            system_rows=rows,
+        )
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+
+    def _queue(self, number: int, query: Query) -> None:
+        if is_quick(self._machine, query):
+            self._quick[number] = query
+            self._notify()
+        else:
+            self._scans[number] = query
+            self._wake()
+
+    def _answer(self, number: int, query: Query) -> fx.Answer:
+        """Answer a query. Any thread may call this if the query is not quick."""
+        try:
+            return replace(answer_to(self._node, query), number=number)
+        except (ReplidictError, ValueError) as error:
+            return fx.Answer(number, error=pack(error))
+
+    @property
+    def _can_scan(self) -> bool:
+        return bool(self._scans) and self._scanning is None and not self._is_working and not self._gatherings
+
+    def _begin_scan(self) -> None:
+        machine, number = self._machine, next(iter(self._scans))
+        self._scanning, query = number, self._scans.pop(number)
+        if isinstance(query, Pairs) and query.limit is None:
+            after = None if query.after is None else unpack_text(query.after)
+            ranges = None if query.prefix is None else [range_after(unpack_text(query.prefix), after, query.reverse)]
+            self._node.keeps_index = self._node.keeps_index or bool(query.prefix)
+            gathering = self._gather(ranges)
+            rows = (row_of(machine, item, query.values) for item in gathering.items)
+            self._pages = chain(gathering.wait(), self._paged(fx.Answer(number, machine.revision), rows, 0))
+        elif len(machine.items) <= SEARCH_AT_ONCE:
+            self._on_scanned(self._answer(number, query))
+        else:
+            self._is_working = self._feeds.workers.put((id(self), number), partial(self._work, number, query))
+            if not self._is_working:
+                self._on_scanned(fx.Answer(number, error=pack(ReplidictError(NO_THREAD))))
+
+    def _work(self, number: int, query: Query) -> None:
+        """Answer a query in a worker thread."""
+        try:
+            answer = self._answer(number, query)
+        except Exception:
+            logger.exception("%s: could not answer the read of a process", self._node.engine.address)
+            answer = fx.Answer(number, error=pack(ReplidictError("an internal error of the node: see its log")))
+        with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
+            self._node.call(partial(self._on_scanned, answer))
+
+    def _on_scanned(self, answer: fx.Answer) -> None:
+        self._is_working = False
+        if answer.number == self._scanning:
+            index = self._machine.applied_index + bool(self._machine.hidden)  # rule 6
+            self._pages = self._paged(replace(answer, rows=[]), answer.rows, index)
+        if self in self._feeds.feeds:
+            self._wake()
+
+    def _paged(self, answer: fx.Answer, rows: Iterable[fx.Row], index: int) -> Stream:
+        """Yield the rows of an answer. Then leave the answer to the next update."""
+        for part in in_parts(rows, _size_of, CHUNK_BYTES):
+            yield fx.Page(answer.number, part)
+        self._scanning = None
+        self._finish(answer, index)
+
+    def _finish(self, answer: fx.Answer, index: int = 0) -> None:
+        self._answers[answer.number] = index, answer
+        self._wake()
+
+
+def _search(pieces: list[Sequence[KeyChange]], is_wanted: Callable[[Hashable], bool]) -> Iterator[KeyChange | None]:
+    """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
+    for count, change in enumerate(chain.from_iterable(pieces), 1):
+        if is_wanted(canonical_key(change.key)):
+            yield change
+        if not count % SEARCH_AT_ONCE:
+            yield None
+
+
+def _event(change: KeyChange | None, watch: int) -> fx.WatchEvent | None:
+    if change is None:
+        return None
+    return fx.WatchEvent(
+        change.position, change.key, change.value, change.revision, change.previous, change.kind,
+        change.previous_revision, watch,
+    )  # fmt: skip
+
+
+def _size_of(effect: fx.Effect) -> int:
+    """Return the approximate size of an effect in a message, in bytes."""
+    size = EFFECT_BYTES
+    if isinstance(effect, fx.Row):
+        size += len(effect.key) + len(effect.value)
+    elif isinstance(effect, fx.Answer | fx.Page):
+        size += sum(map(_size_of, effect.rows))
+    elif isinstance(effect, fx.WatchEvent):
+        size += len(effect.key) + len(effect.value or b"") + len(effect.previous or b"")
+    elif isinstance(effect, fx.Removed):
+        size += len(effect.key)
+    elif isinstance(effect, fx.Standing) and effect.job is not None:
+        size += len(effect.job.item.value)
+    return size
+
+
+def _add(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+    index.setdefault(name, {})[feed] = None
+
+
+def _discard(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+    if (feeds := index.get(name)) is not None:
+        feeds.pop(feed, None)
+        if not feeds:
+            del index[name]

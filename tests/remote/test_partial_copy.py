@@ -1,0 +1,239 @@
+"""What is special about a process that copies only some keys. The tests in `tests/api` show that the rest is alike."""
+
+import asyncio
+import time
+import uuid
+from contextlib import ExitStack, closing
+
+import pytest
+
+from replidict import HistoryLost, Options, ReadTimeout, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict.copy.effects import decode_effects
+from replidict.copy.queries import Pairs
+from replidict.copy.reads import QueryRead
+from replidict.protocol import copy_messages as msg
+from replidict.server import effect_feed
+from tests.support.aio import in_a_loop
+from tests.support.clusters import QUICK, credentials, free_addresses, standing_still, wait_until
+from tests.support.internals import copy_of, runner_of
+
+
+@pytest.fixture
+def address():
+    return free_addresses(1)[0]
+
+
+@pytest.fixture
+def node(tmp_path, address):
+    with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60, **credentials()) as node:
+        node.update({"flags/a": 1, "users/1": "alice"})
+        yield node
+
+
+@pytest.fixture
+def connect(node, address):
+    with ExitStack() as opened:
+        yield lambda copy, timeout=60: opened.enter_context(
+            ReplicatedDict.connect(address, copy=copy, timeout=timeout, **credentials())
+        )
+
+
+def messages_of(d, monkeypatch):
+    """Record the queries that a process sends, and the effects that it gets."""
+    copy, asked, effects = copy_of(d), [], []
+    post, on_message = copy.link.post, copy.on_message
+
+    def record_query(message):
+        asked.extend([message] if isinstance(message, msg.AskQuery | msg.AskIndex | msg.Forward) else [])
+        return post(message)
+
+    def record_effects(message):
+        effects.extend(decode_effects(message.effects) if isinstance(message, msg.Effects) else [])
+        on_message(message)
+
+    monkeypatch.setattr(copy.link, "post", record_query)
+    monkeypatch.setattr(copy, "on_message", record_effects)
+    return asked, effects
+
+
+def feed_of(node):
+    [feed] = runner_of(node)._connected._effects.feeds
+    return feed
+
+
+@pytest.mark.parametrize("copy", ["flags/", ["flags/a", "flags/"], iter(["flags/"])])
+def test_only_the_prefixes_are_in_memory(node, connect, copy):
+    d = connect(copy)
+    node.update({"flags/b": 2, "users/2": "bob", 3: 3})
+    d.barrier()
+    assert list(copy_of(d).machine.items) == ["flags/a", "flags/b"]
+    assert d.snapshot() == node.snapshot() and list(d) == list(node) and d.status().keys == 5
+
+
+@pytest.mark.parametrize("copy", [None, 1, [b"flags/"], [True]])
+def test_an_invalid_copy_is_refused(connect, copy):
+    with pytest.raises(ValueError, match="must be True, False, or the prefixes"):
+        connect(copy)
+
+
+def test_an_embedded_node_has_all_keys(tmp_path):
+    with pytest.raises(ValueError, match="needs share=True or connect"):
+        ReplicatedDict(tmp_path / "d", copy=False)
+    assert not (tmp_path / "d").exists()
+
+
+def test_in_an_outage_copied_keys_are_read_and_others_are_not_called_missing(node, connect):
+    node.set("flags/brief", 2, ttl=900)
+    d = connect("flags/", timeout=2)
+    node.close()
+    assert d["flags/a"] == 1 and "flags/none" not in d and 0 < d.ttl("flags/brief") <= 901
+    assert d.scan("flags/", limit=1) == [("flags/a", 1)]
+    with d.watch(prefix="flags/", snapshot=True) as watch:
+        assert len(watch.next(0).events) == 2
+    copy_of(d).timeout = 0.05
+    for read in (lambda: d["users/1"], lambda: d.get("none"), lambda: "none" in d, lambda: len(d), d.locks):
+        with pytest.raises(ReadTimeout, match="doesn't copy what was to be read"):
+            read()
+
+
+def test_each_read_through_the_node_is_one_request(connect, monkeypatch):
+    d = connect(False)
+    asked, _ = messages_of(d, monkeypatch)
+    assert d["users/1"] == d.get("users/1", linearizable=True) == d.versioned("users/1", linearizable=True).value
+    assert asyncio.run(d.aio.get("users/1", linearizable=True)) == "alice"
+    assert len(asked) == 4
+
+
+def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
+    d = connect("flags/")
+    with d.watch("users/1") as watch, d.lock("mine"):
+        d.barrier()
+        _, effects = messages_of(d, monkeypatch)
+        began = time.monotonic()
+        for number in range(100):
+            node.set(f"other/{number}", number, ttl=900)
+            with node.lock("theirs"):
+                pass
+        wait_until(lambda: watch.next(0) is None and watch.revision == d.revision == node.revision, "pings move it on")
+        kinds = [type(each).__name__ for each in effects if type(each).__name__ not in ("LeaseState", "BatchOutcome")]
+        assert set(kinds) == {"Progress"} and len(kinds) <= 5 * (time.monotonic() - began) + 3
+
+
+def test_a_read_through_the_node_brings_the_earlier_changes_of_copied_keys(node, connect):
+    d = connect("flags/")
+    for number in range(50):
+        node["flags/a"] = node["users/1"] = number
+        assert d["users/1"] == d["flags/a"] == number
+
+
+def test_a_copied_key_follows_its_deadline_and_its_lease(node, connect):
+    d = connect("flags/")
+    node.expire("flags/a", 900)
+    wait_until(lambda: d.ttl("flags/a") is not None, "it has a ttl")
+    node.expire("flags/a", None)
+    wait_until(lambda: d.ttl("flags/a") is None, "it has none")
+    with node.lease(3) as lease:
+        node.set("flags/b", 1, lease=lease)
+        wait_until(lambda: "flags/b" in d and d.ttl("flags/b") < 2.5, "its time runs")
+        wait_until(lambda: d.ttl("flags/b") > 2.5, "it is renewed")
+    wait_until(lambda: "flags/b" not in d, "it ends with the lease")
+
+
+def test_a_large_dict_is_searched_and_sent_in_pieces(node, connect, monkeypatch):
+    monkeypatch.setattr(effect_feed, "SEARCH_AT_ONCE", 50)
+    monkeypatch.setattr(effect_feed, "CHUNK_BYTES", 10_000)
+    node.update({f"{kind}/{number * 7 % 500:03}": number for number in range(500) for kind in ("flags", "users")})
+    d = connect("flags/")
+    node.update({f"{kind}/new {number}": number for number in range(200) for kind in ("users", "flags")})
+    for view in (lambda d: d, lambda d: d.sub("users/"), lambda d: d.sub("flags/")):
+        assert list(view(d).items()) == list(view(node).items()) and len(view(d)) == len(view(node))
+        assert view(d).scan(after="2", limit=300) == view(node).scan(after="2", limit=300)
+        assert view(d).scan(after="4", reverse=True) == view(node).scan(after="4", reverse=True)
+
+
+def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
+    options = Options(history_entries=20)
+    with (
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
+        ReplicatedDict.connect(address, copy="flags/", timeout=60, **credentials()) as d,
+        d.watch(prefix="users/") as watch,
+    ):
+        node.update({f"large/{number}": bytes(100_000) for number in range(300)})
+        d.barrier()
+        feed, scan = feed_of(node), QueryRead(lambda: None, Pairs(None))
+        copy_of(d).call_and_wait(lambda: (copy_of(d).reads.submit(scan), copy_of(d).reads.step()))
+        with standing_still(d):
+            for number in range(200):
+                node.update({f"flags/{number % 7}": number, "users/1": bytes(100_000)})
+            assert feed._connection._connection.queued < 4_000_000
+        wait_until(lambda: scan.answered and d.get("flags/3") == 199, "it catches up")
+        assert d.sub("flags/").snapshot() == node.sub("flags/").snapshot()
+        with pytest.raises(HistoryLost):
+            while watch.next(60):
+                pass
+
+
+def test_everything_carries_on_when_the_node_restarts(tmp_path, node, connect, address):
+    d = connect("flags/")
+    held = (lock := d.lock("mine", ttl=600)).acquire() and lock.held
+    with d.watch(prefix="users/") as watch, d.stream("log/").follow() as entries:
+        d.barrier()
+        node["other"] = 1
+        node.close()
+        with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60, **credentials()) as node:
+            node.update({"users/2": "bob", "flags/b": 2})
+            del node["flags/a"]
+            node.stream("log/").append("back")
+            assert watch.next(60).events[0].key == "users/2" and entries.next(60) == (1, "back")
+            assert d.sub("flags/").snapshot() == {"b": 2}
+            held.check()
+            assert node.break_lock("mine", token=held.token) and held.lost.wait(60)
+            d.close()
+
+
+def test_a_closed_watch_is_forgotten_by_the_node(node, connect):
+    d = connect(False)
+    with closing(d.watch("users/1")), d.register("worker", 1):
+        assert node.status().watchers == d.status().watchers == 1
+    wait_until(lambda: not copy_of(node).history.waiters.opened and not copy_of(d).machine.items, "both have ended")
+
+
+def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
+    node.update({f"users/{number}": 0 for number in range(100)})
+    d = connect("flags/")
+    with pytest.raises(TransactionConflict, match="users/0"), d.transaction() as t:
+        assert t["flags/a"] + sum(t[f"users/{number}"] for number in range(99)) == 1
+        node["other"] = 1
+        assert "users/none" not in t and "flags/none" not in t
+        node.update({"users/0": 1, "users/99": 1})
+        pytest.fail(f"the body went on with {t['users/99']}")
+
+
+@in_a_loop
+async def test_the_event_loop_is_never_blocked(connect):
+    a = connect("flags/").aio
+    assert a["flags/a"] == 1 and a.scan("flags/") == [("flags/a", 1)] and await a.get("users/1") == "alice"
+    with pytest.raises(ReplidictError, match=r"'users/1' is not copied.*await a\.get"):
+        a.sub("users/")["1"]
+    for read in (a.scan, a.locks, a.queue("jobs/").counts, lambda: len(a)):
+        with pytest.raises(ReplidictError, match="would block the event loop"):
+            read()
+    with pytest.raises(ReplidictError, match=r"await a\.transact"):
+        async with a.transaction() as t:
+            t.get("users/1")
+
+
+@in_a_loop
+async def test_a_coroutines_transaction_fetches_keys_without_using_attempts(connect):
+    a = connect("flags/").aio
+
+    async def copy_names(t):
+        try:
+            t["names"] = [t["users/1"], t.get("users/2"), t["flags/a"], len(t), t.scan("users/")]
+        except BaseException:  # noqa: BLE001 -- even this must not commit half of the body
+            pass
+
+    await a.transact(copy_names, attempts=1)
+    assert await a.get("names") == ["alice", None, 1, 2, [("users/1", "alice")]]
+    with pytest.raises(ReplidictError, match=r"must read the same keys each time|no node answered"):
+        await a.transact(lambda t: t.get(uuid.uuid4().hex), timeout=0.1)
