@@ -302,6 +302,7 @@ class RaftNode(DictCopy, EngineListener):
             self._step_read_only()
             return
         engine, history = self.engine, self.history
+        engine.keep_alive.busy_since = inf
         # A short step only sends and applies log entries and starts reads. That is enough if nothing else has happened
         # since the last step, and no timer is due.
         is_full = (

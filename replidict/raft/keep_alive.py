@@ -6,7 +6,9 @@ Rules:
 
 1. A busy leader keeps announcing itself, and a busy follower keeps sending empty acknowledgements. Neither message
    says anything about the log, commits an entry or extends a lease, so they are safe in the middle of any work.
-2. A busy node reads no messages. So it doesn't hold that time against the others (`Elections.on_busy`).
+2. A busy node reads no messages. So it doesn't hold that time against the others (`Elections.on_busy`). That only
+   applies once a single step has taken half an election timeout. Otherwise, frequent short work would keep a leader in
+   office that nobody answers, and keep its followers from replacing it.
 """
 
 from __future__ import annotations
@@ -25,14 +27,18 @@ class KeepAlive:
     def __init__(self, state: RaftState, outbox: Outbox, elections: Elections) -> None:
         self._state, self._outbox, self._elections = state, outbox, elections
         self._due = -inf
+        self.busy_since = inf
+        """When the current step first reported long work. The node resets this at the start of each step."""
 
     def __call__(self) -> None:
         """Send a sign of life, unless one was sent within the last half heartbeat."""
         state, now = self._state, self._state.clock()
+        self.busy_since = min(self.busy_since, now)
+        if now - self.busy_since >= state.options.election_timeout / 2:
+            self._elections.on_busy()
         if now < self._due or state.store.term_pending:  # no message may carry a term that is not on disk
             return
         self._due = now + state.options.heartbeat / 2
-        self._elections.on_busy()
         if state.is_leader:
             for peer in list(state.peers.values()):
                 self._outbox.send(peer, ConfirmLeader(state.term, round=0))

@@ -49,3 +49,17 @@ def test_busy_members_keep_their_leader(monkeypatch, shows_life):
     """The leader is busy first, and then the followers. Without their signs of life, the same work costs a term."""
     elections = copy_context().run(elections_during_a_slow_clear, monkeypatch, shows_life)
     assert (elections == 0) == shows_life
+
+
+def test_short_work_does_not_delay_a_failover():
+    """Each step has a loop that is paced, but ends at once. The nodes read their messages in between, so they know that
+    nobody answers."""
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        first = a_leader(cluster)
+        others = [machine for machine in cluster.machines.values() if machine is not first]
+        for machine in cluster.machines.values():
+            machine.before_step = lambda node: node.keep_alive()
+        cluster.network.filter = lambda sender, receiver, _: first.address not in (sender, receiver)
+        until(cluster, lambda: not first.node.engine.state.is_leader, "the leader steps down", 3)
+        until(cluster, lambda: any(each.node.engine.state.is_leader for each in others), "another one leads", 3)
