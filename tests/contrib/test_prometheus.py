@@ -36,14 +36,15 @@ def collected(d: Dict) -> dict[str, tuple[str, str, list[tuple[dict[str, str], f
 def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
     """The metrics of an embedded node have the names, types, labels and values of `GET /metrics`."""
     replidict_dict.update(a=1, b=2)
-    with replidict_dict.lock("x"):
+    with replidict_dict.lock("x", ttl=3600):  # a renewal would change the figures of the log
         mine = collected(replidict_dict)
         of_aio: Any = replidict_dict.aio
         assert collected(of_aio)["replidict_keys"] == mine["replidict_keys"]
         with TestClient(asgi(replidict_dict), base_url="http://localhost") as client:
             served = families(client.get("/metrics").text)
     of_http = {name for name in served if name.startswith(("replidict_http_", "process_"))}
-    changing = {name for name in mine if any(word in name for word in ("digest", "scrub", "room", "watchers"))}
+    unsteady = "digest", "scrub", "room", "watchers", "_seconds"
+    changing = {name for name in mine if any(word in name for word in unsteady)}
     assert set(mine) == set(served) - of_http
     assert {name for name in mine if mine[name][:2] != served[name][:2]} == set()
     assert {name for name in set(mine) - changing if mine[name] != served[name]} == set()
