@@ -76,6 +76,12 @@ def test_any_zone_can_be_lost():
         vote_scenarios.every_zone_is_lost_in_turn(cluster)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_member_that_flaps_at_random_causes_few_changes(seed):
+    with new_cluster(seed, 3, OPTIONS) as cluster:
+        vote_scenarios.a_member_flaps_at_random(cluster, random.Random(seed))
+
+
 def test_a_preferred_standby_replaces_even_the_leader():
     """The only voter must hand over to its successor, which then demotes it."""
     with new_cluster(1, 1, OPTIONS) as cluster:

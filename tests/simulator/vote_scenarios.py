@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import count, pairwise
+from random import Random
 
 from replidict.copy.proposals import Write
 from replidict.options import HAND_OVER_WITHIN, Options
@@ -181,6 +182,25 @@ def a_preferred_member_flaps(cluster: Cluster) -> None:
     flaky.leader_priority = 2
     flap(cluster, flaky, up=5.5, down=4.5, times=4)
     expect(cluster, actions(cluster, flaky) == ["demoted", "promoted", "demoted"], "the changes end")
+
+
+def a_member_flaps_at_random(cluster: Cluster, rng: Random) -> None:
+    """It crashes or is closed, and the placement would be better with it. Each time it loses its vote, it must stay up
+    twice as long to get it back. It is never up for four times `replace_after`, so that happens twice at most."""
+    first, others, standbys = start(cluster, standbys=rng.choice([1, 2]), replace_after=3)
+    flaky = rng.choice([first, *others])
+    flaky.leader_priority, flaky.zone = rng.choice([(2, ""), (1, "b")])
+    for _ in range(8):
+        if rng.random() < 0.5:
+            close(cluster, flaky)
+        else:
+            flaky.crash(silently=rng.random() < 0.5)
+        wait(cluster, rng.uniform(0.1, 6))
+        flaky.start()
+        wait(cluster, rng.uniform(1, 11))
+    changes = [action for machine in (first, *others, *standbys) for action in actions(cluster, machine)]
+    expect(cluster, actions(cluster, flaky).count("promoted") <= 2, f"it gets its vote back twice at most: {changes}")
+    expect(cluster, len(changes) <= 10, f"no other vote moves: {changes}")
 
 
 # -- zones ------------------------------------------------------------------------------------------------------------
