@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import signal
+import subprocess
 import sys
 import time
 from contextlib import ExitStack
@@ -109,6 +111,30 @@ def test_the_vote_has_moved_when_close_returns(tmp_path, share):
         first.close()
         assert d.increment("k") == 2
         assert {each.address: (each.voter, each.zone) for each in d.members()} == {old: (False, "a"), new: (True, None)}
+
+
+WITHOUT_HANDLER = """
+import sys
+from replidict import ReplicatedDict
+d = ReplicatedDict(sys.argv[1], address=sys.argv[2], discover=sys.argv[2], voter_count=1, timeout=60)
+d["k"] = 1
+sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
+def test_the_vote_moves_before_sigterm_kills_a_program(tmp_path):
+    old, new = free_addresses(2)
+    with (
+        subprocess.Popen(
+            [sys.executable, "-c", WITHOUT_HANDLER, tmp_path / "old", old], stdin=subprocess.PIPE
+        ) as first,
+        ReplicatedDict(tmp_path / "new", address=new, discover=old, voter_count=1, timeout=60) as d,
+    ):
+        wait_until(lambda: "k" in d and d.wait_ready(), "the new node is ready", 60)
+        first.terminate()
+        assert first.wait(60) == -signal.SIGTERM
+        assert d.increment("k") == 2
 
 
 def test_the_founders_are_spread_over_the_zones_which_are_shown(tmp_path):

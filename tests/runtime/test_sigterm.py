@@ -1,0 +1,35 @@
+"""The last work before SIGTERM changes nothing else about how a program ends."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
+
+BEGINNING = """
+import atexit, faulthandler, os, signal, threading
+from replidict.runtime import sigterm
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+def say(text): os.write(1, text.encode())
+def work(): say("work")
+atexit.register(say, "exit")
+"""
+PROGRAMS = {
+    "no handler": ("sigterm.before_kill(work)", "work"),
+    "the work fails": ("sigterm.before_kill(lambda: 1 / 0)", ""),
+    "another thread": ("t = threading.Thread(target=sigterm.before_kill, args=[work]); t.start(); t.join()", ""),
+    "cancelled": ("sigterm.before_kill(work); sigterm.cancel(work); say(signal.getsignal(15).name)", "SIG_DFL"),
+    "a fork": ("sigterm.before_kill(work); os.wait() if os.fork() else say(signal.getsignal(15).name)", "SIG_DFLwork"),
+    "an earlier handler": ("signal.signal(15, lambda *_: say('own ')); sigterm.before_kill(work)", "own exit"),
+    "a handler from C": ("faulthandler.register(15); sigterm.before_kill(work)", "exit"),
+    "a later handler": ("sigterm.before_kill(work); old = signal.signal(15, lambda *given: old(*given))", "exit"),
+}
+
+
+@pytest.mark.parametrize(("program", "output"), PROGRAMS.values(), ids=PROGRAMS)
+def test_a_program_ends_as_it_would_have(program, output):
+    source = f"{BEGINNING}{program}\nsignal.raise_signal(signal.SIGTERM)"
+    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.stdout, ended.returncode) == (output, 0 if "exit" in output else -signal.SIGTERM), ended.stderr
