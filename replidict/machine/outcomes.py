@@ -52,10 +52,10 @@ Outcome: TypeAlias = SessionOpened | BatchApplied | None
 # that the process may still ask for.
 
 
-MAX_SESSIONS = 16 * 1025
-"""The maximum number of sessions. Each process that writes has one, so this covers 16 members, each with 512 connected
-and 512 attached processes. When there are more, the least recently used one is closed. Sessions have no timeout,
-because the leader would then have to append a `Tick` regularly, even if nothing else has a deadline."""
+MAX_SESSIONS = 16 * 1537
+"""The maximum number of sessions. Each process that writes has one, so this covers 16 members, each with 1,024
+connected and 512 attached processes. When there are more, the least recently used one is closed. Sessions have no
+timeout, because the leader would then have to append a `Tick` regularly, even if nothing else has a deadline."""
 
 
 def max_sessions(level: int) -> int:

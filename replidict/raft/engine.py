@@ -49,6 +49,7 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Forwarding, Replication
 from replidict.raft.state import LEADER, Configurations, MemberSet, Peer, RaftState, Role
+from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import Background
 from replidict.storage import schema
 from replidict.storage.directory import leave_note
@@ -97,6 +98,7 @@ class Engine(SyncObj):
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
+        self._socket_poller = make_poller()
         super().__init__(Node(self.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
@@ -156,13 +158,13 @@ class Engine(SyncObj):
     @override
     def _onTick(self, timeToWait: float = 0.0) -> None:
         """Override PySyncObj's tick: wait up to `timeToWait` seconds for messages, then take a full step."""
-        self._poller.poll(timeToWait)
+        self.poller.poll(timeToWait)
         self.step()
 
     @property
     def poller(self) -> Poller:
-        """PySyncObj's poller, which the transport and the node's wake-up pipe use."""
-        return self._poller
+        """The poller that the transport and the node's wake-up pipe use."""
+        return self._socket_poller
 
     def step(self) -> None:
         """Take a full step (rule 1). Raises `StorageError` when the node must stop."""

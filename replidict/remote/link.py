@@ -44,6 +44,7 @@ class LinkedCopy(Protocol):
 
     is_readable: bool
     has_state: bool
+    prefixes: tuple[str, ...] | None
     leases: HeldLeases
     stuck: Stuck | None
     read_only: StorageError | None

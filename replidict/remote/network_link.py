@@ -151,7 +151,7 @@ class NetworkLink(NodeLink):
     @override
     def due(self) -> float:
         if self.connection is None:
-            due = min(self.search.due(self._stepped_at), self._stepped_at + PING_INTERVAL)
+            due = min(self.search.due(self._stepped_at), self._stepped_at + self._ping_interval)
         elif self.connection.dead:
             return -inf
         else:
@@ -163,7 +163,7 @@ class NetworkLink(NodeLink):
     @override
     def step(self) -> None:
         now = self.clock()
-        paused, self._stepped_at = now - self._stepped_at - PING_INTERVAL, now
+        paused, self._stepped_at = now - self._stepped_at - self._ping_interval, now
         if paused > 0:  # rule 2
             self._heard_at += paused
             self._led_at += paused
@@ -198,8 +198,13 @@ class NetworkLink(NodeLink):
         elif now >= self._ping_at:
             self._ping(now)
 
+    @property
+    def _ping_interval(self) -> float:
+        """A node may have a thousand idle processes with partial copies. Its reports also show that it is alive."""
+        return PING_INTERVAL if self.copy.prefixes is None else 2 * PING_INTERVAL
+
     def _ping(self, now: float) -> None:
-        self._ping_at = now + PING_INTERVAL
+        self._ping_at = now + self._ping_interval
         self.post(msg.Ping(now))
         if now >= self._answered_at + FAILOVER_AFTER and self.copy.is_readable:
             self.post_urgently(msg.Ping(now))
@@ -269,7 +274,7 @@ class NetworkLink(NodeLink):
     def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
         self.host, self._refusal = host, None
         self._heard_at = self._answered_at = now
-        self._ping_at = now + PING_INTERVAL
+        self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
         applied, term_id = self.position
         has_copy = self.copy.has_state

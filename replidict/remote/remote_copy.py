@@ -256,7 +256,9 @@ class RemoteCopy(DictCopy):
 
     def _report(self) -> None:
         """Tell the node how many watchers this process has, how long its writes took, and what it has applied."""
-        self.link.post(msg.Report(self.history.watchers, self.statistics.times(), self.machine.applied_index))
+        times = self.statistics.times()
+        if times or self.prefixes is None:  # the node knows the rest of a partial copy
+            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index))
 
     @override
     def stop(self, failure: ReplidictError) -> None:

@@ -24,6 +24,7 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import descriptor_limit
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
@@ -31,8 +32,9 @@ from replidict.version import release_of
 
 logger = Logger(__name__)
 
-CONNECTED_MAX = 256 if sys.platform == "win32" else 512
-"""The maximum number of connected processes. On Windows, `select` can't watch more than 512 sockets in total."""
+CONNECTED_MAX = 256 if sys.platform == "win32" else 512 if descriptor_limit() < 2048 else 1024
+"""The maximum number of connected processes. On Windows, `select` can't watch more than 512 sockets in total.
+Elsewhere, half of the usual 1,024 descriptors must remain for the node's files and for the program."""
 
 WAITING_MAX = 32
 """How many more connections are kept open, for side connections and for telling processes why they are refused."""

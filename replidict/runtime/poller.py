@@ -1,0 +1,78 @@
+"""A poller that stays fast with hundreds of idle sockets."""
+
+from __future__ import annotations
+
+import select
+import sys
+from collections.abc import Callable
+
+from pysyncobj.poller import POLL_EVENT_TYPE, Poller, createPoller
+from typing_extensions import override
+
+from replidict.runtime.fork_hooks import process_id
+
+FEW = 32
+"""How many descriptors are watched with `poll`, which pays for each of them in every call."""
+
+Callback = Callable[[int, int], object]
+
+
+def make_poller() -> Poller:
+    """Return a poller for a node. Only Linux has `epoll`, and gevent removes it."""
+    return _CrowdPoller() if sys.platform == "linux" and hasattr(select, "epoll") else createPoller("auto")
+
+
+if sys.platform == "linux":
+
+    class _CrowdPoller(Poller):
+        """Watches the first `FEW` descriptors with PySyncObj's poller, and the others with an `epoll` that it watches
+        as one more descriptor. So a node with few connections has no further descriptor or system call."""
+
+        def __init__(self) -> None:
+            self._poller, self._few = createPoller("auto"), set[int]()
+            self._epoll: select.epoll | None = None
+            self._crowd: dict[int, Callback] = {}
+            self._process = process_id()
+            self.poll = self._poller.poll  # type: ignore[method-assign]  # saves a call in each step
+
+        @override
+        def subscribe(self, descr: int, callback: Callback, eventMask: int) -> None:
+            if descr not in self._crowd and (descr in self._few or len(self._few) < FEW or not self._has_epoll()):
+                self._few.add(descr)
+                self._poller.subscribe(descr, callback, eventMask)
+                return
+            assert self._epoll is not None
+            events = select.EPOLLIN if eventMask & POLL_EVENT_TYPE.READ else 0
+            events |= select.EPOLLOUT if eventMask & POLL_EVENT_TYPE.WRITE else 0
+            if self._process == process_id():  # a forked child shares the `epoll` with its parent
+                (self._epoll.modify if descr in self._crowd else self._epoll.register)(descr, events)
+            self._crowd[descr] = callback
+
+        def _has_epoll(self) -> bool:
+            if self._epoll is None:
+                try:
+                    self._epoll = select.epoll()
+                except OSError:  # no descriptor is left
+                    return False
+                self._poller.subscribe(self._epoll.fileno(), self._on_crowd, POLL_EVENT_TYPE.READ)
+            return True
+
+        @override
+        def unsubscribe(self, descr: int) -> None:
+            if self._epoll is None or self._crowd.pop(descr, None) is None:
+                self._few.discard(descr)
+                self._poller.unsubscribe(descr)
+            elif not self._crowd:
+                self._poller.unsubscribe(self._epoll.fileno())
+                self._epoll.close()
+                self._epoll = None
+            elif self._process == process_id():
+                self._epoll.unregister(descr)
+
+        def _on_crowd(self, _descr: int, _mask: int) -> None:
+            for descr, events in () if self._epoll is None else self._epoll.poll(0):
+                mask = POLL_EVENT_TYPE.READ if events & select.EPOLLIN else 0
+                mask |= POLL_EVENT_TYPE.WRITE if events & select.EPOLLOUT else 0
+                mask |= POLL_EVENT_TYPE.ERROR if events & (select.EPOLLERR | select.EPOLLHUP) else 0
+                if (callback := self._crowd.get(descr)) is not None:  # an earlier callback may have removed it
+                    callback(descr, mask)

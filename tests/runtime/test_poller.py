@@ -1,0 +1,38 @@
+"""The poller treats the first few descriptors and the crowd behind them alike."""
+
+import socket
+from contextlib import ExitStack
+
+from pysyncobj.poller import POLL_EVENT_TYPE
+
+from replidict.runtime.poller import FEW, make_poller
+
+READ, WRITE = POLL_EVENT_TYPE.READ, POLL_EVENT_TYPE.WRITE
+
+
+def test_events_arrive_for_many_sockets_until_they_are_unsubscribed():
+    poller, seen = make_poller(), {}
+
+    def events():
+        seen.clear()
+        poller.poll(0)
+        return {fd: mask & (READ | WRITE) for fd, mask in seen.items()}
+
+    with ExitStack() as opened:
+        pairs = [[*map(opened.enter_context, socket.socketpair())] for _ in range(FEW + 3)]
+        fds = [ours.fileno() for ours, _ in pairs]
+        for fd in fds:
+            poller.subscribe(fd, seen.__setitem__, READ)
+        assert events() == {}
+        for at in (0, -1):
+            pairs[at][1].send(b"!")
+        pairs[-2][1].close()
+        for at in (1, -3):
+            poller.subscribe(fds[at], seen.__setitem__, READ | WRITE)
+        assert events() == {fds[0]: READ, fds[-1]: READ, fds[-2]: READ, fds[1]: WRITE, fds[-3]: WRITE}
+        for fd in fds[1:-1]:
+            poller.unsubscribe(fd)
+        assert events() == {fds[0]: READ, fds[-1]: READ}
+        for fd in fds:
+            poller.unsubscribe(fd)
+        assert events() == {}
