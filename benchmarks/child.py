@@ -11,11 +11,12 @@ import json
 import logging
 import os
 import random
+import resource
 import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from time import perf_counter, sleep
+from time import perf_counter, process_time, sleep
 from typing import Any
 
 from benchmarks.measure import mean_microseconds, run_coroutines, run_futures, run_paced, run_threads, summary
@@ -76,10 +77,21 @@ class Jobs:
         store: Any = self._store  # only replidict has one
         return int(store.node_process())
 
-    def connect_more(self, *, addresses: list[str], total: int) -> None:
+    def connect_more(self, *, addresses: list[str], total: int, copy: bool = True) -> None:
         """Connect to these nodes in turn, until this process has `total` clients."""
         while len(self._clients) < total:
-            self._clients.append(open_store("replidict", {"connect": addresses[len(self._clients) % len(addresses)]}))
+            address = addresses[len(self._clients) % len(addresses)]
+            self._clients.append(open_store("replidict", {"connect": address, "copy": copy}))
+
+    def cpu_seconds(self) -> float:
+        return process_time()
+
+    def scan_seconds(self) -> float:
+        """Return how long it takes to read all pairs."""
+        store: Any = self._store
+        start = perf_counter()
+        store.dict.scan()
+        return perf_counter() - start
 
     def writes(self, *, threads: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
         """Write to `keys` different keys, from several threads."""
@@ -426,6 +438,8 @@ def resident_bytes() -> int | None:
 def main() -> None:
     kind, config = sys.argv[1], json.loads(sys.argv[2])
     logging.basicConfig(level=logging.CRITICAL)  # the benchmarks kill leaders on purpose
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most_files, 65536), most_files))  # for many clients
     mutex = threading.Lock()
 
     def say(message: dict[str, Any]) -> None:

@@ -19,7 +19,7 @@ from replidict.transport import unix
 
 def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
     if "connect" in config:
-        return ReplicatedDict.connect(config["connect"], timeout=120)
+        return ReplicatedDict.connect(config["connect"], timeout=120, copy=config.get("copy", True))
     tls = config.get("tls")
     return ReplicatedDict(
         config["path"],

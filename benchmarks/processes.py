@@ -107,6 +107,9 @@ class Child:
     def call(self, job: str, **arguments: Any) -> Any:
         return self.submit(job, **arguments).result(TIMEOUT)
 
+    def signal(self, number: int) -> None:
+        self._popen.send_signal(number)
+
     def kill(self) -> None:
         """Kill the process with SIGKILL, and wait until it has ended."""
         self._popen.kill()

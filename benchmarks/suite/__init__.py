@@ -7,7 +7,7 @@ from importlib import import_module
 from benchmarks.suite.benchmark import Benchmark
 
 NAMES = (
-    "writes reads failover busy flask connect restart snapshot catchup large share transactions futures aio locks "
-    "watch prefixes values bulk anatomy durability modes idle floors absence join shrink five"
+    "writes reads failover busy flask connect copies sessions restart snapshot catchup large share transactions "
+    "futures aio locks watch prefixes values bulk anatomy durability modes idle floors absence join shrink five"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())
