@@ -61,7 +61,8 @@ def refused(kind: inspect.Type) -> list[Any]:
             return whole + [[bad] for bad in refused(kind.item_type)]
         case inspect.DictType():
             value = good(kind.value_type)
-            names = [f"n{number}:1" for number in range(peer_messages.MEMBERS_MAX + 1)]
+            most = min(kind.max_length or 0, 2 * peer_messages.MEMBERS_MAX)  # some also list forgotten members
+            names = [f"n{number}:1" for number in range(most + 1)]
             return [dict.fromkeys(names, value), *({bad: value} for bad in refused(kind.key_type)),
                     *({"n1:1": bad} for bad in refused(kind.value_type))]  # fmt: skip
         case inspect.TupleType():

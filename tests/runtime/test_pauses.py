@@ -32,13 +32,18 @@ def logged(caplog, words):
     return next(each.getMessage() for each in caplog.records if words in each.getMessage())
 
 
+@pytest.fixture(autouse=True)
+def own_pauses(monkeypatch):
+    """Keep the pauses of one test from being blamed in the next."""
+    monkeypatch.setattr(pauses, "_pauses", pauses.deque())
+
+
 @pytest.fixture
 def times(monkeypatch):
     """Replace the clock and the state of `pauses`. The last item of the returned list is the time."""
     times = [100.0]
     monkeypatch.setattr(pauses, "clock", lambda: times[-1])
     monkeypatch.setattr(pauses, "_asleep_since", {})
-    monkeypatch.setattr(pauses, "_pauses", pauses.deque())
     return times
 
 

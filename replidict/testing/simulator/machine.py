@@ -455,7 +455,8 @@ class Machine:
         node = self._gone(silently=False)
         if node is None:
             return
-        self.cluster.trace.note(self.address, "stop", str(failure).replace(self.disk.uri, "its disk"))
+        why = str(failure).replace(self.disk.uri, "its disk").replace(str(self.directory), "its directory")
+        self.cluster.trace.note(self.address, "stop", why)  # without paths, which differ from run to run
         self.node = node  # callbacks may use `self.node`
         try:
             node.stop(failure)
