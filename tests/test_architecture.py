@@ -245,8 +245,9 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 
 def test_contrib_uses_only_public_names() -> None:
-    """Adapters use only the public names of the package. They share helpers, but don't import each other."""
-    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "runtime.paths", "runtime.systemd"}
+    """Adapters use the package's public names and `for_adapters`. They share helpers, but don't import each other."""
+    helpers = {"contrib.entries", "contrib.keys", "contrib.opened"}
+    allowed = {"aio", "api.for_adapters", "runtime.paths", "runtime.systemd", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [

@@ -1308,7 +1308,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core.await_loaded()
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
-        with Body(core) as body:
+        with Body(core, seconds=seconds) as body:
             yield body.transaction
         if body.error is not None:
             raise conflict(body.changed) from body.error
@@ -1371,7 +1371,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             current = False  # whether the copy is known to include all writes completed before this call
             while True:
-                with Body(core) as body:
+                with Body(core, seconds=core.seconds(timeout)) as body:
                     try:
                         result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")

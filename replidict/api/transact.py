@@ -64,9 +64,13 @@ class Body:
     """The context manager around one run of a transaction's body. If the body raises an error after it has read
     stale data, the error is suppressed and kept in `error`."""
 
-    def __init__(self, core: DictCore[Any, Any], answers: Answers | None = None) -> None:
-        """With `answers`, a read that needs the node ends the body instead of waiting."""
-        keyspace = core.keyspace if answers is None else core.keyspace.asking_with(answers.ask)
+    def __init__(self, core: DictCore[Any, Any], answers: Answers | None = None, seconds: float | None = None) -> None:
+        """A read that needs the node waits for up to `seconds`. With `answers`, it ends the body instead."""
+        keyspace = core.keyspace
+        if answers is not None:
+            keyspace = keyspace.asking_with(answers.ask)
+        elif seconds is not None and core.copy.may_be_partial:
+            keyspace = keyspace.asking_with(lambda query, _=None: core.keyspace.ask(query, seconds))
         self._answers = answers
         self.state = TransactionState(core.copy, keyspace, core.codec)
         self.transaction: Transaction[Any, Any] = Transaction(self.state, keyspace, core.codec)

@@ -15,6 +15,7 @@ Rules:
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -128,8 +129,10 @@ def lock(
 
 
 def _connect(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+    # Below level 5, the dict would warn of `copy=`, which the user has not chosen. cron would mail that after each run.
+    logging.getLogger("replidict.remote.partial_copy").setLevel(logging.ERROR)
     try:
-        return ReplicatedDict.connect(nodes, timeout=timeout, **protection)
+        return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
     except ReplidictError as error:
         if type(error) is ReplidictError:  # subclasses, such as `SecurityError`, have statuses of their own
             raise UnreachableError(str(error)) from error

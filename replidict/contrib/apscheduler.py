@@ -99,7 +99,7 @@ class ReplidictJobStore(BaseJobStore):
             scheduler never leads. With None, there is no election, so you must not run more than one scheduler.
         ttl: Seconds after which another scheduler takes over if the leader has died, as for `run_as_leader`.
         arguments: The arguments of `ReplicatedDict`, including `path`. Or `connect=ADDRESSES` and other arguments
-            of `ReplicatedDict.connect`.
+            of `ReplicatedDict.connect`. By default, a process that doesn't run the node copies only `prefix`.
 
     Example:
         >>> from apscheduler.schedulers.background import BackgroundScheduler
@@ -127,9 +127,9 @@ class ReplidictJobStore(BaseJobStore):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix, self._pickle = prefix, pickle
         self._leader, self._ttl = leader, ttl
-        self._arguments = arguments
+        self._arguments = arguments and {"copy": [prefix], **arguments}
         # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
-        self._d: ReplicatedDict[str, Any] = open_dict(**arguments) if d is None else getattr(d, "sync", d)
+        self._d: ReplicatedDict[str, Any] = open_dict(**self._arguments) if d is None else getattr(d, "sync", d)
         if not isinstance(self._d, ReplicatedDict):
             raise TypeError(f"{d!r} is not a ReplicatedDict: give one, or the arguments to open one: path=...")
         self._open = True

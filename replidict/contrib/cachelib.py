@@ -33,8 +33,8 @@ class ReplidictCache(BaseCache):
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
             this process.
-        linearizable: Whether a read sees every write that has returned in any process. With False, reads use this
-            process's copy: they are faster and need no majority, but may return stale data.
+        linearizable: Whether a read sees every write that has returned in any process. With False, this process
+            copies the entries: reads are faster and need no majority, but may return stale data.
         default_timeout: Seconds until a key expires if the call gives no timeout. With 0, keys don't expire.
         ignore_delete_many_errors: Has no effect: `delete_many` removes all keys, or raises the dict's error.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
@@ -66,7 +66,7 @@ class ReplidictCache(BaseCache):
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._linearizable = linearizable_of(linearizable)
-        self._open = opener(d, path, prefix, arguments)
+        self._open = opener(d, path, prefix, arguments, linearizable)
         self._prefix = prefix
         if pickle:
             self.serializer = RedisSerializer()
@@ -86,26 +86,21 @@ class ReplidictCache(BaseCache):
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def _for_reading(self) -> TimedEntries:
-        """Return the entries, once this process's copy is up to date (rule 1)."""
-        if self._linearizable:
-            self._open().barrier()
-        return self._entries
-
     @override
     def get(self, key: str) -> Any:
         return self.get_many(key)[0]
 
     @override
     def get_many(self, *keys: str) -> list[Any]:
-        entries = self._for_reading()
+        made = [self._key(key) for key in keys]
+        seen = self._entries.read(made, self._linearizable)
         with self._refusing():
-            return [self._value(entries.get(self._key(key))) for key in keys]
+            return [self._value(seen.get(key)) for key in made]
 
     @override
     def has(self, key: str) -> bool:
-        entries = self._for_reading()
-        return self._key(key) in entries
+        made = self._key(key)
+        return made in self._entries.read([made], self._linearizable)
 
     def _value(self, stored: Any) -> Any:
         if self.serializer is None or stored is None or type(stored) is int:

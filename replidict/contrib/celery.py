@@ -79,7 +79,7 @@ class Scheduler(beat.Scheduler):
 
     The Celery setting `beat_replidict` is a dict with the arguments of `ReplicatedDict`, where `share` is True by
     default. Or it has `connect`, with the addresses of a cluster, and the other arguments of `ReplicatedDict.connect`.
-    It may also have these keys:
+    By default, the process copies only the scheduler's keys. The setting may also have these keys:
 
     - `ttl`: Another beat takes over within this many seconds after the sender has failed. The default is 10.
     - `prefix`: The prefix of the scheduler's keys. Beats with the same prefix elect one sender. The default is
@@ -105,7 +105,7 @@ class Scheduler(beat.Scheduler):
     def setup_schedule(self) -> None:
         arguments = dict(self._arguments)
         with _blaming_the_setting():
-            self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments)
+            self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments, None)
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
@@ -321,7 +321,7 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
         raise ImproperlyConfigured(f'beat_replidict["ttl"] is {ttl!r}: it must be a number of seconds from 1 to 3600')
     with _blaming_the_setting():  # now, because Celery has not yet sent its tracebacks to the log, line by line
-        completed(arguments.get("path"), {name: value for name, value in arguments.items() if name != "path"})
+        completed(arguments.get("path"), {name: value for name, value in arguments.items() if name != "path"}, [prefix])
     if arguments.get("address") and all(arguments.get(name) is None for name in ("peers", "discover", "join")):
         raise ImproperlyConfigured(
             'beat_replidict has an "address", but no "peers", "discover" or "join". Each beat would be a cluster of '

@@ -17,7 +17,7 @@ Rules:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from decimal import Decimal
 from typing import Any
 
@@ -29,7 +29,7 @@ from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.contrib.entries import TimedEntries, ttl_of
+from replidict.contrib.entries import Seen, TimedEntries, copy_for, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
@@ -55,9 +55,9 @@ class ReplidictCache(BaseCache):
     default), `pickle`, and Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`. To use a cluster
     without being a member, leave out `LOCATION`, and give `connect` and other arguments of `ReplicatedDict.connect`.
 
-    A read sees every write that has returned in any process, so it needs a majority of the cluster. With
-    `"linearizable": False` in `OPTIONS`, reads use this process's copy instead. They are then faster and work without a
-    majority, but may return stale data. Don't use that for sessions.
+    A read sees every write that has returned in any process, so it needs a majority of the cluster. It is one request,
+    and the process copies no entries. With `"linearizable": False` in `OPTIONS`, the process copies them instead. Reads
+    are then faster and work without a majority, but may return stale data. Don't use that for sessions.
 
     Example:
         CACHES = {
@@ -73,13 +73,14 @@ class ReplidictCache(BaseCache):
         super().__init__(params)
         options = params.get("OPTIONS", {})
         self._location = location
-        try:
-            self._arguments = completed(location, {name: options[name] for name in options.keys() - DJANGOS})
-            self._linearizable = linearizable_of(options.get("linearizable", True))
-        except TypeError as error:
-            raise self._misconfigured(error) from error
         self._pickles = RedisSerializer() if options.get("pickle") else None
         self._prefix = PLAIN if self._pickles is None else PICKLED
+        try:
+            self._linearizable = linearizable_of(options.get("linearizable", True))
+            arguments = {name: options[name] for name in options.keys() - DJANGOS}
+            self._source = completed(location, arguments, copy_for(self._prefix, self._linearizable))
+        except (TypeError, ValueError) as error:
+            raise self._misconfigured(error) from error
         self._refusing = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
         # There is no limit unless the settings contain one: Django's default of 300 entries would evict sessions that
         # are in use.
@@ -88,7 +89,7 @@ class ReplidictCache(BaseCache):
     @property
     def _dict(self) -> ReplicatedDict[str, Any]:
         try:
-            return opened(self._arguments)
+            return opened(self._source)
         except ReplidictError:
             raise
         except (TypeError, ValueError) as error:
@@ -124,20 +125,16 @@ class ReplidictCache(BaseCache):
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def _for_reading(self) -> TimedEntries:
-        """Return the entries, once this process's copy is up to date (rule 3)."""
-        if self._linearizable:
-            self._dict.barrier()
-        return self._entries
-
     @override
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self._value(self._for_reading(), key, default, version)
+        made = self.make_and_validate_key(key, version)
+        return self._value(self._entries.read([made], self._linearizable), made, default)
 
     @override
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        entries = self._for_reading()
-        return {key: value for key in keys if (value := self._value(entries, key, _ABSENT, version)) is not _ABSENT}
+        made = {key: self.make_and_validate_key(key, version) for key in keys}
+        seen = self._entries.read(made.values(), self._linearizable)
+        return {key: value for key in made if (value := self._value(seen, made[key], _ABSENT)) is not _ABSENT}
 
     @override
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -145,12 +142,12 @@ class ReplidictCache(BaseCache):
 
     @override
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        entries = self._for_reading()
-        return self.make_and_validate_key(key, version) in entries
+        made = self.make_and_validate_key(key, version)
+        return made in self._entries.read([made], self._linearizable)
 
-    def _value(self, entries: TimedEntries, key: Any, default: Any, version: int | None) -> Any:
+    def _value(self, seen: Seen, made: str, default: Any) -> Any:
         with self._refusing:
-            found = entries.get(self.make_and_validate_key(key, version), _ABSENT)
+            found = seen.get(made, _ABSENT)
         if found is _ABSENT:
             return default
         return found if self._pickles is None else self._pickles.loads(found)
@@ -190,14 +187,14 @@ class ReplidictCache(BaseCache):
     @override
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically (rule 2). The key keeps its timeout."""
-        made, d, entries = self.make_and_validate_key(key, version), self._dict, self._entries
-        if not delta or made not in entries:
-            d.barrier()  # the answer will come from this process's copy
+        made, entries = self.make_and_validate_key(key, version), self._entries
+        if not delta or made not in (seen := entries.read([made])):
+            seen = entries.read([made], linearizable=True)  # this read decides the answer
         try:
-            if made in entries:
-                return d.increment(made, delta, default=_NO_SUMMAND) if delta else d[made] + delta
+            if made in seen:
+                return entries.d.increment(made, delta, default=_NO_SUMMAND) if delta else seen.get(made) + delta
         except (KeyError, TypeError, OverflowError):
-            if made in entries:
+            if made in entries.read([made]):
                 raise
         raise ValueError(f"Key {key!r} not found")
 
@@ -219,18 +216,20 @@ class ReplidictCache(BaseCache):
     def clear(self) -> None:
         """Remove the entries of all cache aliases that use this directory, with or without `pickle`. Other keys of the
         dict are kept."""
-        self._entries.clear(PLAIN, PICKLED)
+        for prefix in (PLAIN, PICKLED):
+            self._entries.clear(prefix)
 
-    def _make_room(self, keys: Iterable[str]) -> None:
+    def _make_room(self, keys: Collection[str]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""
-        d, entries, most = self._dict, self._entries, self._max_entries
-        if not self._limited or len(d.sub(self._prefix)) < most or all(key in d for key in keys):
+        if not self._limited:
             return
-        d.barrier()  # another process may just have made room
-        present = entries.keys(self._prefix)
-        if len(present) >= most:
-            present.sort(key=entries.expiry)
+        entries, most = self._entries, self._max_entries
+        if len(entries.d.sub(self._prefix)) < most or len(entries.read(keys).stored) == len(keys):
+            return
+        seen = entries.listing(self._prefix, linearizable=True)  # another process may just have made room
+        if len(present := seen.stored) >= most:
+            present.sort(key=seen.expiry)
             entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
 
 

@@ -11,17 +11,20 @@ Rules:
 2. A deadline is stored with the same `ttl` as its entry, and never before it. The dict removes both.
 3. A deadline applies only if its entry does not outlive it in the dict. An entry that does has been rewritten without a
    timeout, or by an older release. Such an entry, like one that has no deadline, expires only by its `ttl`.
+4. Entries are read together with their deadlines, so a process that doesn't copy them needs one request.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
-from replidict import ReplicatedDict, Transaction
-from replidict.contrib.keys import fitted
+from replidict import NotCommitted, ReadTimeout, ReplicatedDict, Transaction
+from replidict.api.for_adapters import Found, Lookup
+from replidict.contrib.keys import DIGESTS, fitted
 
 DEADLINES = "replidict.expires/"
 """The prefix of the deadlines. The entry's key follows it."""
@@ -46,25 +49,41 @@ def _deadline(ttl: float) -> int:
     return math.ceil((time.time() + ttl) * 1000)
 
 
-class TimedEntries:
-    """The entries of adapters in the dict `d`. Keys include the adapter's prefix, and each `ttl` is a result of
-    `ttl_of`. `timeout` is how long to wait for a majority, or None for the dict's timeout."""
+def copy_for(prefix: str, linearizable: bool) -> list[str]:
+    """Return what an adapter copies by default. A linearizable read takes a round trip anyway, so it needs nothing."""
+    return [] if linearizable else [prefix, DEADLINES + prefix, DEADLINES + DIGESTS]
 
-    def __init__(self, d: ReplicatedDict[str, Any], timeout: float | None = None) -> None:
-        self.d, self._timeout = d, timeout
 
-    def deadline_key(self, key: str) -> str:
-        """Return the key under which an entry's deadline is stored."""
-        return fitted(self.d, DEADLINES, key)
+def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
+    """Whether a deadline applies to its entry, given when the dict removes each (rule 3)."""
+    return entry_ends is not None and deadline_ends is not None and entry_ends <= deadline_ends + TOLERANCE
 
-    # -- reading this process's copy ----------------------------------------------------------------------------------
+
+@contextmanager
+def _before_a_write() -> Iterator[None]:
+    try:
+        yield
+    except ReadTimeout as error:
+        raise NotCommitted(f"this write was not sent, because it needs a read first: {error}") from None
+
+
+class Seen:
+    """Some entries, as a read has found them."""
+
+    def __init__(self, deadline_keys: dict[str, str], found: Found) -> None:
+        self._deadline_keys, self._found = deadline_keys, found
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return an entry's value, or `default` if it is absent or overdue."""
-        return default if self.is_overdue(key) else self.d.get(key, default)
+        return self._found[key].value() if key in self else default
 
     def __contains__(self, key: str) -> bool:
-        return not self.is_overdue(key) and key in self.d
+        return key in self._found and not self.is_overdue(key)
+
+    @property
+    def stored(self) -> list[str]:
+        """The keys of the entries that the dict has, including overdue ones."""
+        return [key for key in self._deadline_keys if key in self._found]
 
     def is_overdue(self, key: str) -> bool:
         """Whether the dict has an entry whose deadline has passed (rule 1)."""
@@ -73,27 +92,77 @@ class TimedEntries:
 
     def seconds_left(self, key: str) -> float | None:
         """Return the seconds until an entry expires by either clock, or None if it is absent or has no timeout."""
-        deadline, left = self._deadline_of(key), self._ttl_of(key)
+        deadline, left = self._deadline_of(key), self.ttl(key)
         return left if deadline is None or left is None else max(min(left, deadline - time.time()), 0.0)
 
     def expiry(self, key: str) -> float:
         """Return the Unix time at which an entry expires, or infinity if it is absent or has no timeout."""
-        left = self._ttl_of(key)
+        left = self.ttl(key)
         return math.inf if left is None else self._deadline_of(key) or time.time() + left
 
-    def _deadline_of(self, key: str) -> float | None:
-        """Return the Unix time at which an entry expires, or None if no deadline applies to it (rule 3)."""
-        found = self.d.versioned(self.deadline_key(key))
-        if found is None or found.ttl is None:
-            return None
-        left = self._ttl_of(key)
-        return None if left is None or left > found.ttl + TOLERANCE else found.value / 1000
+    def lacks_deadline(self, key: str) -> bool:
+        """Whether an entry has a timeout, but no deadline."""
+        return self.ttl(key) is not None and self._deadline_of(key) is None
 
-    def _ttl_of(self, key: str) -> float | None:
-        try:
-            return self.d.ttl(key)
-        except KeyError:
-            return None
+    def ttl(self, key: str) -> float | None:
+        """Return the `ttl` that a key has in the dict, or None if it is absent or permanent."""
+        return self._found[key].ttl if key in self._found else None
+
+    def deadline_revision(self, key: str) -> int | None:
+        """Return the revision of an entry's deadline, or None if none is stored."""
+        found = self._found.get(self._deadline_keys[key])
+        return None if found is None else found.revision
+
+    def _deadline_of(self, key: str) -> float | None:
+        """Return the Unix time at which an entry expires, or None if no deadline applies to it."""
+        entry, found = self._found.get(key), self._found.get(self._deadline_keys[key])
+        return found.value() / 1000 if entry and found and _applies(entry.expires, found.expires) else None
+
+
+class TimedEntries:
+    """The entries of adapters in the dict `d`. Keys include the adapter's prefix, and each `ttl` is a result of
+    `ttl_of`. `timeout` is how long to wait for a majority, or None for the dict's timeout.
+
+    Methods whose names begin with an additional "a" are for coroutines.
+    """
+
+    def __init__(self, d: ReplicatedDict[str, Any], timeout: float | None = None) -> None:
+        self.d, self._timeout = d, timeout
+
+    def deadline_key(self, key: str) -> str:
+        """Return the key under which an entry's deadline is stored."""
+        return fitted(self.d, DEADLINES, key)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def read(self, keys: Iterable[str], linearizable: bool = False) -> Seen:
+        """Read entries (rule 4)."""
+        pairs = self._paired(keys)
+        return Seen(pairs, self._lookup(linearizable).keys([*pairs.values(), *pairs]))
+
+    async def aread(self, keys: Iterable[str], linearizable: bool = False) -> Seen:
+        """See `read`."""
+        pairs = self._paired(keys)
+        return Seen(pairs, await self._lookup(linearizable).akeys([*pairs.values(), *pairs]))
+
+    def listing(self, prefix: str, linearizable: bool) -> Seen:
+        """Read the entries whose keys begin with `prefix`, in insertion order and without their values. Their deadlines
+        take another request."""
+        found = self._lookup(linearizable).under(prefix)
+        pairs = self._paired(_entries_among(found))
+        return Seen(pairs, found | self._lookup().keys(_of_timed(pairs, found)))
+
+    async def alisting(self, prefix: str, linearizable: bool) -> Seen:
+        """See `listing`."""
+        found = await self._lookup(linearizable).aunder(prefix)
+        pairs = self._paired(_entries_among(found))
+        return Seen(pairs, found | await self._lookup().akeys(_of_timed(pairs, found)))
+
+    def _lookup(self, linearizable: bool = False) -> Lookup:
+        return Lookup(self.d, linearizable, self._timeout)
+
+    def _paired(self, keys: Iterable[str]) -> dict[str, str]:
+        return {key: self.deadline_key(key) for key in keys}
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -120,26 +189,25 @@ class TimedEntries:
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store an entry if there is none. Returns whether there was none."""
         if ttl == 0:
-            self.d.barrier(timeout=self._timeout)
-            return key not in self
+            return key not in self.read([key], linearizable=True)
         # A transaction could store the deadline in the same command, but it can't hold a large value beside it.
         while not self.d.add(key, value, ttl=ttl, timeout=self._timeout):
-            if not self.is_overdue(key):
-                return False
+            with _before_a_write():
+                if not self.read([key]).is_overdue(key):
+                    return False
             self.d.transact(self._remove_overdue, key, timeout=self._timeout)
         if ttl is not None:
-            self.d.transact(self.store_deadline, key, timeout=self._timeout)
+            self._store_deadline(key)
         return True
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Give an entry a new timeout. Returns whether there is such an entry."""
         if ttl == 0:
             return self.delete(key)
-        self.d.barrier(timeout=self._timeout)
-        if key not in self or not self.d.expire(key, ttl, timeout=self._timeout):
+        if key not in self.read([key], linearizable=True) or not self.d.expire(key, ttl, timeout=self._timeout):
             return False
         if ttl is not None:
-            self.d.transact(self.store_deadline, key, timeout=self._timeout)
+            self._store_deadline(key)
         return True
 
     def increment(self, key: str, by: int, ttl: float | None) -> Any:
@@ -147,68 +215,89 @@ class TimedEntries:
 
         An existing counter is changed without a transaction, so that concurrent increments don't conflict.
         """
-        if key not in self and self.d.transact(self.create, key, by, ttl, timeout=self._timeout):
-            return by
-        total = self.d.increment(key, by, ttl=counter_ttl(ttl), timeout=self._timeout)
-        if total == by and self.lacks_deadline(key):  # the counter had just expired, so the increment created it
-            self.d.transact(self.store_deadline, key, timeout=self._timeout)
+        with _before_a_write():
+            if key not in self.read([key]) and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
+                return by
+        total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
+        if total == by and self.read([key]).lacks_deadline(key):  # it had just expired, so the increment created it
+            self._store_deadline(key)
         return total
 
-    def lacks_deadline(self, key: str) -> bool:
-        """Whether an entry has a timeout, but no deadline."""
-        return self._ttl_of(key) is not None and self._deadline_of(key) is None
+    async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
+        """See `increment`."""
+        a = self.d.aio
+        with _before_a_write():
+            is_absent = key not in await self.aread([key])
+            if is_absent and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
+                return by
+        total = await a.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
+        if total == by and (await self.aread([key])).lacks_deadline(key):
+            await self._astore_deadline(key)
+        return total
+
+    def _store_deadline(self, key: str) -> None:
+        """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
+        the entry meanwhile."""
+        while left := (seen := self.read([key])).ttl(key):
+            at, revision = self.deadline_key(key), seen.deadline_revision(key)
+            if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+                return
+
+    async def _astore_deadline(self, key: str) -> None:
+        while left := (seen := await self.aread([key])).ttl(key):
+            at, revision = self.deadline_key(key), seen.deadline_revision(key)
+            if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+                return
 
     def delete(self, key: str) -> bool:
         """Remove an entry. Returns whether there was one. Of several concurrent calls, only one returns True."""
-        self.d.barrier(timeout=self._timeout)
-        present = key in self
+        present = key in self.read([key], linearizable=True)
         return self.d.delete_many(self.with_deadline_keys([key]), timeout=self._timeout) > 0 and present
 
     def delete_many(self, keys: Iterable[str]) -> None:
         """Remove entries."""
         self.d.delete_many(self.with_deadline_keys(keys), timeout=self._timeout)
 
-    def clear(self, *prefixes: str) -> int:
-        """Remove all entries whose keys start with one of the prefixes. Returns how many there were."""
-        self.d.barrier(timeout=self._timeout)
-        count, keys = self.to_clear(*prefixes)
-        self.d.delete_many(keys, timeout=self._timeout)
-        return count
+    def clear(self, prefix: str) -> int:
+        """Remove all entries whose keys start with a prefix. Returns how many there were."""
+        keys = _entries_among(self._lookup(True).under(prefix))
+        deadlines = self._lookup().under(DEADLINES + prefix)  # some may have lost their entries
+        self.d.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
+        return len(keys)
 
-    def to_clear(self, *prefixes: str) -> tuple[int, list[str]]:
-        """Return the number of entries under these prefixes, and the keys to delete in order to remove them."""
-        keys = [key for key in self.keys(*prefixes) if not key.startswith(DEADLINES)]
-        deadlines = self.keys(*(DEADLINES + prefix for prefix in prefixes))  # some may have lost their entries
-        return len(keys), self.with_deadline_keys(keys) + deadlines
-
-    def keys(self, *prefixes: str) -> list[str]:
-        """Return the dict's keys that start with one of the prefixes, in insertion order."""
-        return [key for key in self.d if isinstance(key, str) and key.startswith(prefixes)]
+    async def aclear(self, prefix: str) -> int:
+        """See `clear`."""
+        keys = _entries_among(await self._lookup(True).aunder(prefix))
+        deadlines = await self._lookup().aunder(DEADLINES + prefix)
+        await self.d.aio.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
+        return len(keys)
 
     # -- bodies of transactions ---------------------------------------------------------------------------------------
 
-    def create(self, t: Transaction[str, Any], key: str, value: int, ttl: float | None) -> bool:
+    def _create(self, t: Transaction[str, Any], key: str, value: int, ttl: float | None) -> bool:
         """Store a counter if there is none. Returns whether there was none."""
-        if key in t and not self._is_overdue_in(t, key):
-            return False
-        t.set_many(self.with_deadlines({key: value}, counter_ttl(ttl)), ttl=counter_ttl(ttl))
+        if key in t:
+            found, counter = t.versioned(self.deadline_key(key)), t.versioned(key)  # no round trip between the two ttls
+            if not (counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()):
+                return False
+        t.set_many(self.with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))
         return True
 
-    def store_deadline(self, t: Transaction[str, Any], key: str) -> None:
-        """Store the deadline of an entry that has just been given a `ttl`."""
-        deadline_key = self.deadline_key(key)
-        t.get(deadline_key)  # if another process rewrites the entry now, this transaction conflicts and runs again
-        if left := self._ttl_of(key):
-            t.set(deadline_key, _deadline(left), ttl=left)
-
     def _remove_overdue(self, t: Transaction[str, Any], key: str) -> None:
-        if key in t and self._is_overdue_in(t, key):
+        # `t.versioned` would decode the value, which may be impossible in this process.
+        if key in t and self.deadline_key(key) in t and self.read([key]).is_overdue(key):
             t.delete_many(self.with_deadline_keys([key]))
 
-    def _is_overdue_in(self, t: Transaction[str, Any], key: str) -> bool:
-        return self.deadline_key(key) in t and self.is_overdue(key)
+
+def _entries_among(found: Found) -> list[str]:
+    return [key for key in found if not key.startswith(DEADLINES)]
 
 
-def counter_ttl(ttl: float | None) -> float | None:
+def _of_timed(deadline_keys: dict[str, str], found: Found) -> list[str]:
+    """Return the keys of the deadlines of those entries that have a `ttl`."""
+    return [deadline_key for key, deadline_key in deadline_keys.items() if found[key].ttl is not None]
+
+
+def _counter_ttl(ttl: float | None) -> float | None:
     """Return the `ttl` for a new counter. A counter that expires at once is stored for a millisecond."""
     return 0.001 if ttl == 0 else ttl

@@ -15,7 +15,7 @@ import asyncio
 import datetime as dt
 import json
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
@@ -31,7 +31,7 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.contrib.entries import DEADLINES, TimedEntries, ttl_of
+from replidict.contrib.entries import DEADLINES, Seen, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
 
@@ -55,8 +55,8 @@ class ReplidictStore(
             dict.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
         default_collection: The collection for calls that don't name one.
-        linearizable: Whether a read sees every write that has returned in any process. With False, reads use this
-            process's copy: they are faster and need no majority, but may return stale data.
+        linearizable: Whether a read sees every write that has returned in any process. With False, this process
+            copies the entries: reads are faster and need no majority, but may return stale data.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
             `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
@@ -81,7 +81,7 @@ class ReplidictStore(
     ) -> None:
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
         self._linearizable = linearizable_of(linearizable)
-        self._open = opener(d, path, prefix, arguments)
+        self._open = opener(d, path, prefix, arguments, linearizable)
         self._prefix = prefix
 
     @override
@@ -101,18 +101,14 @@ class ReplidictStore(
         d, part = self._open(), self._part(collection)
         return [fitted(d, part, key) for key in keys]
 
-    async def _entries(self, *, current: bool) -> TimedEntries:
-        """Return the entries, once this process has a copy of the dict. If `current` is True, the copy includes every
-        write that completed before this call (rule 1)."""
-        d = self._open()
-        await (d.aio.barrier() if current else d.aio.get(DEADLINES))  # no value is stored under the bare prefix
-        return TimedEntries(d)
+    @property
+    def _entries(self) -> TimedEntries:
+        return TimedEntries(self._open())
 
-    def _listed(self, entries: TimedEntries, prefix: str) -> Iterator[str]:
-        """Yield the keys of the entries that begin with `prefix`, without that prefix."""
-        for key in entries.d.sub(prefix) if prefix else entries.d:
-            if not (prefix + key).startswith(DEADLINES) and not entries.is_overdue(prefix + key):
-                yield key
+    async def _listed(self, prefix: str, linearizable: bool) -> list[str]:
+        """Return the keys of the entries that begin with `prefix`, without that prefix."""
+        seen = await self._entries.alisting(prefix, linearizable)
+        return [key.removeprefix(prefix) for key in seen.stored if key in seen]
 
     # -- entries ------------------------------------------------------------------------------------------------------
 
@@ -122,9 +118,10 @@ class ReplidictStore(
 
     @override
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
-        entries = await self._entries(current=self._linearizable)
+        made = self._keys(collection, keys)
+        seen = await self._entries.aread(made, self._linearizable)
         with ErrorsWithoutKeys():
-            return [_entry(entries, key) for key in self._keys(collection, keys)]
+            return [_entry(seen, key) for key in made]
 
     @override
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: ManagedEntry) -> None:
@@ -144,7 +141,7 @@ class ReplidictStore(
         await self._put(collection, dict(zip(keys, managed_entries, strict=True)), ttl)
 
     async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
-        entries, ttl = await self._entries(current=False), ttl_of(timeout)
+        entries, ttl = self._entries, ttl_of(timeout)
         values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
         pairs, a = dict(zip(self._keys(collection, given), values, strict=True)), entries.d.aio
         try:
@@ -162,9 +159,9 @@ class ReplidictStore(
 
     @override
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
-        entries = await self._entries(current=True)
-        a, stored = entries.d.aio, set(self._keys(collection, keys))
-        overdue = sum(map(entries.is_overdue, stored))
+        entries, stored = self._entries, set(self._keys(collection, keys))
+        a, seen = entries.d.aio, await entries.aread(stored, linearizable=True)
+        overdue = sum(map(seen.is_overdue, stored))
         # Two commands, so that the deadlines are not counted. Both are sent at once.
         _, removed = await asyncio.gather(a.delete_many(map(entries.deadline_key, stored)), a.delete_many(stored))
         return max(removed - overdue, 0)
@@ -173,20 +170,17 @@ class ReplidictStore(
 
     @override
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        entries = await self._entries(current=self._linearizable)
-        return list(self._listed(entries, self._part(collection)))[: limit or None]
+        return (await self._listed(self._part(collection), self._linearizable))[: limit or None]
 
     @override
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
-        entries = await self._entries(current=self._linearizable)
-        names = dict.fromkeys(key.partition("/")[0] for key in self._listed(entries, self._prefix))
+        names = dict.fromkeys(key.partition("/")[0] for key in await self._listed(self._prefix, self._linearizable))
         return [unquote(name, errors="surrogatepass") for name in names][: limit or None]
 
     @override
     async def _delete_collection(self, *, collection: str) -> bool:
-        entries = await self._entries(current=True)
         part = self._part(collection)
-        found = next(self._listed(entries, part), None) is not None
+        found = bool(await self._listed(part, linearizable=True))
         await self._clear(part)
         return found
 
@@ -201,9 +195,9 @@ class ReplidictStore(
         await asyncio.gather(a.sub(DEADLINES + prefix).clear(), (a.sub(prefix) if prefix else a).clear())
 
 
-def _entry(entries: TimedEntries, key: str) -> ManagedEntry | None:
-    """Read an entry from this process's copy (rule 3)."""
-    left, value = entries.seconds_left(key), entries.get(key)
+def _entry(seen: Seen, key: str) -> ManagedEntry | None:
+    """Return an entry, unless it has expired (rule 3)."""
+    left, value = seen.seconds_left(key), seen.get(key)
     if value is None:
         return None
     expires_at = None if left is None else dt.datetime.now(dt.UTC) + dt.timedelta(seconds=left)

@@ -6,12 +6,16 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from replidict import EncodingError, ReplicatedDict
+from replidict import ReplicatedDict
+from replidict.api.for_adapters import fits
+
+DIGESTS = "sha256:"
+"""What each digest begins with."""
 
 
 def digest(name: str) -> str:
     """Return a short, unique replacement for a name that is too long."""
-    return "sha256:" + hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
+    return DIGESTS + hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 
 
 DIGEST_LENGTH = len(digest(""))
@@ -20,13 +24,8 @@ DIGEST_LENGTH = len(digest(""))
 def fitted(d: ReplicatedDict[str, Any], prefix: str, name: str, room: int = 0) -> str:
     """Return the key `prefix + name`. If it is too long for the dict, the name is replaced with its digest.
 
-    `room` is the number of characters that the caller will append to the key. This function sends no message, but
-    blocks while a shared dict is loading.
+    `room` is the number of characters that the caller will append to the key.
     """
-    if len(name.encode(errors="surrogatepass")) > DIGEST_LENGTH:
-        try:
-            with d.transaction() as t:  # unlike the dict itself, a transaction refuses to look up a key that can't fit
-                _ = prefix + name + " " * room in t
-        except EncodingError:
-            return prefix + digest(name)
+    if len(name.encode(errors="surrogatepass")) > DIGEST_LENGTH and not fits(d, prefix + name + " " * room):
+        return prefix + digest(name)
     return prefix + name

@@ -25,7 +25,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.contrib.entries import TimedEntries, counter_ttl, ttl_of
+from replidict.contrib.entries import Seen, TimedEntries, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import argument_of, linearizable_of, opener
 
@@ -49,6 +49,23 @@ def _recent(hits: list[tuple[float, int]], expiry: int, now: float) -> list[tupl
     return [(at, number) for at, number in hits if at > now - expiry]
 
 
+def _end(seen: Seen, key: str) -> float:
+    """Return the Unix time at which a fixed window ends."""
+    return time.time() + (seen.seconds_left(key) or 0.0)
+
+
+def _moving_window(stored: list[tuple[float, int]], expiry: int) -> tuple[float, int]:
+    now = time.time()
+    hits = _recent(stored, expiry, now)
+    return hits[0][0] if hits else now, sum(number for _, number in hits)
+
+
+def _sliding_window(seen: Seen, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
+    previous, current = (seen.get(key, 0) for key in keys)
+    left = expiry - now % expiry
+    return previous, left if previous else 0.0, current, left + expiry
+
+
 class ReplidictStorage(
     limits.storage.Storage,
     limits.storage.MovingWindowSupport,
@@ -69,7 +86,7 @@ class ReplidictStorage(
         prefix: The prefix of this storage's keys. `reset` removes all of them.
         timeout: How long a request waits for a majority, in seconds.
         linearizable: Whether `test` and `get_window_stats` see every request that has been counted in any process.
-            With False, they use this process's copy, which may be stale. `hit` is always exact.
+            With False, this process copies the counters, and they may be stale. `hit` is always exact.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
             `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
@@ -106,7 +123,7 @@ class ReplidictStorage(
                 "give one of these: a directory of this machine, replidict:///DIRECTORY; the nodes to connect to, "
                 "replidict://?connect=HOST:PORT,HOST:PORT; or an open dict, d="
             )
-        self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments)
+        self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments, self._linearizable)
 
     def _open(self) -> ReplicatedDict[str, Any]:
         """Return the dict, opening it if necessary."""
@@ -120,10 +137,9 @@ class ReplidictStorage(
     def _entries(self) -> TimedEntries:
         return TimedEntries(self._open(), self._timeout)
 
-    def _catch_up(self) -> None:
-        """Bring this process's copy up to date before it is read (rule 3)."""
-        if self._linearizable:
-            self._open().barrier(timeout=self._timeout)
+    def _read(self, *keys: str) -> Seen:
+        """Read keys of the dict (rule 3)."""
+        return self._entries.read(keys, self._linearizable)
 
     def _fixed(self, key: str) -> str:
         """Return the dict's key for a fixed window."""
@@ -147,19 +163,13 @@ class ReplidictStorage(
 
     @override
     def get(self, key: str) -> int:
-        self._catch_up()
-        return self._count(key)
+        fixed = self._fixed(key)
+        return int(self._read(fixed).get(fixed, 0))
 
     @override
     def get_expiry(self, key: str) -> float:
-        self._catch_up()
-        return self._end(key)
-
-    def _count(self, key: str) -> int:
-        return int(self._entries.get(self._fixed(key), 0))
-
-    def _end(self, key: str) -> float:
-        return time.time() + (self._entries.seconds_left(self._fixed(key)) or 0.0)
+        fixed = self._fixed(key)
+        return _end(self._read(fixed), fixed)
 
     # -- moving windows -----------------------------------------------------------------------------------------------
 
@@ -184,13 +194,8 @@ class ReplidictStorage(
 
     @override
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        self._catch_up()
-        return self._moving_window(key, expiry)
-
-    def _moving_window(self, key: str, expiry: int) -> tuple[float, int]:
-        now = time.time()
-        hits = _recent(self._open().get(self._moving(key), []), expiry, now)
-        return hits[0][0] if hits else now, sum(number for _, number in hits)
+        moving = self._moving(key)
+        return _moving_window(self._read(moving).get(moving, []), expiry)
 
     # -- sliding windows ----------------------------------------------------------------------------------------------
 
@@ -210,14 +215,8 @@ class ReplidictStorage(
 
     @override
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        self._catch_up()
-        return self._sliding_window(key, expiry)
-
-    def _sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        now, d = time.time(), self._open()
-        previous, current = (d.get(part, 0) for part in self._sliding(key, expiry, now))
-        left = expiry - now % expiry
-        return previous, left if previous else 0.0, current, left + expiry
+        keys = self._sliding(key, expiry, now := time.time())
+        return _sliding_window(self._read(*keys), keys, expiry, now)
 
     @override
     def clear_sliding_window(self, key: str, expiry: int) -> None:
@@ -272,37 +271,28 @@ class AsyncReplidictStorage(
         """Return the dict. If it is not open, open it in another thread, so that the event loop is not blocked."""
         if self._sync._opener.would_block:
             await asyncio.to_thread(self._sync._open)
-        a = self._sync._open().aio
-        # Wait until this process has a copy of the dict. No value is stored under the bare prefix, so none is decoded.
-        await a.get(self._sync._prefix, timeout=self._timeout)
-        return a
+        return self._sync._open().aio
 
-    async def _catch_up(self) -> None:
-        """Bring this process's copy up to date before it is read (rule 3)."""
-        a = await self._open()
-        if self._sync._linearizable:
-            await a.barrier(timeout=self._timeout)
+    async def _read(self, *keys: str) -> Seen:
+        """Read keys of the dict, which must be open (rule 3)."""
+        return await self._sync._entries.aread(keys, self._sync._linearizable)
 
     @override
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        a = await self._open()  # the steps are those of `TimedEntries.increment`
-        entries, fixed, ttl = self._sync._entries, self._sync._fixed(key), ttl_of(expiry)
-        if fixed not in entries and await a.transact(entries.create, fixed, amount, ttl, timeout=self._timeout):
-            return amount
-        total = int(await a.increment(fixed, amount, ttl=counter_ttl(ttl), timeout=self._timeout))
-        if total == amount and entries.lacks_deadline(fixed):
-            await a.transact(entries.store_deadline, fixed, timeout=self._timeout)
-        return total
+        await self._open()
+        return int(await self._sync._entries.aincrement(self._sync._fixed(key), amount, ttl_of(expiry)))
 
     @override
     async def get(self, key: str) -> int:
-        await self._catch_up()
-        return self._sync._count(key)
+        await self._open()
+        fixed = self._sync._fixed(key)
+        return int((await self._read(fixed)).get(fixed, 0))
 
     @override
     async def get_expiry(self, key: str) -> float:
-        await self._catch_up()
-        return self._sync._end(key)
+        await self._open()
+        fixed = self._sync._fixed(key)
+        return _end(await self._read(fixed), fixed)
 
     @override
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -311,8 +301,9 @@ class AsyncReplidictStorage(
 
     @override
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        await self._catch_up()
-        return self._sync._moving_window(key, expiry)
+        await self._open()
+        moving = self._sync._moving(key)
+        return _moving_window((await self._read(moving)).get(moving, []), expiry)
 
     @override
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -321,8 +312,9 @@ class AsyncReplidictStorage(
 
     @override
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        await self._catch_up()
-        return self._sync._sliding_window(key, expiry)
+        await self._open()
+        keys = self._sync._sliding(key, expiry, now := time.time())
+        return _sliding_window(await self._read(*keys), keys, expiry, now)
 
     @override
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
@@ -340,11 +332,8 @@ class AsyncReplidictStorage(
 
     @override
     async def reset(self) -> int:
-        a = await self._open()
-        await a.barrier(timeout=self._timeout)
-        count, keys = self._sync._entries.to_clear(self._sync._prefix)
-        await a.delete_many(keys, timeout=self._timeout)
-        return count
+        await self._open()
+        return await self._sync._entries.aclear(self._sync._prefix)
 
     @override
     async def clear(self, key: str) -> None:

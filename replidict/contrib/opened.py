@@ -1,6 +1,9 @@
 """Opens the dict for adapters that are configured with a directory, or with the addresses to connect to. Within a
 process, all adapters with the same directory or the same addresses share one dict.
 
+A shared dict copies what any of its adapters needs. If an adapter is created later and needs more, its first call
+replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end.
+
 A connected dict stops for good if its cluster is restored or founded again. Its adapters then connect again.
 
 Keys may be secrets, such as session ids or tokens, so `ErrorsWithoutKeys` strips them from encoding errors.
@@ -14,26 +17,54 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from inspect import signature
 from typing import Any
 
 from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict.api.for_adapters import prefixes_to_copy
+from replidict.contrib.entries import copy_for
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
 
 _NOT_BOTH = "give either a directory or connect=, not both: a connected dict has no directory"
 
-_opened: dict[str, tuple[Mapping[str, Any], ReplicatedDict[str, Any]]] = {}
+CATCH_UP_WITHIN = 2.0
+"""How long a dict may take to catch up before it replaces another one, in seconds."""
+
+GRACE = 6
+"""For how many times its `timeout` a dict stays open after it was replaced. A call of an adapter has fewer steps."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """How an adapter opens its dict."""
+
+    place: str
+    """The directory or the addresses."""
+    arguments: dict[str, Any]
+    """The arguments for `open_dict`, except `copy`."""
+    prefixes: tuple[str, ...]
+    """What to copy. The empty prefix stands for everything."""
+
+
+_opened: dict[str, tuple[Source, ReplicatedDict[str, Any]]] = {}
+_needed: dict[str, set[str]] = {}  # the prefixes of all adapters, by place
+_replaced: list[tuple[ReplicatedDict[str, Any], threading.Timer]] = []
 _opening = threading.RLock()
 _stopped: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
 
 
 def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> ReplicatedDict[str, Any]:
-    """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`."""
+    """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`.
+    An embedded node has all keys, whatever `copy` says."""
     if connect is None:
+        if not arguments.get("share"):
+            prefixes_to_copy(arguments.pop("copy", True))  # still refuse an invalid value
         return ReplicatedDict(**arguments)
     if arguments.pop("path", None):
         raise TypeError(_NOT_BOTH)
@@ -59,81 +90,113 @@ def _listed(addresses: str | Iterable[str]) -> list[str]:
     )
 
 
-def completed(path: str | os.PathLike[str] | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments for `open_dict`, with defaults filled in for any that are missing. For a directory, `share`
-    is True by default.
+def completed(
+    path: str | os.PathLike[str] | None, arguments: Mapping[str, Any], copy: bool | Iterable[str] = True
+) -> Source:
+    """Return how to open a dict, with defaults filled in for missing arguments. For a directory, `share` is True by
+    default. `copy` is the adapter's default for that argument.
 
     Raises `TypeError` if `arguments` contains a name that is not accepted, or both `path` and `connect` are given.
+    Raises `ValueError` if `copy` is invalid.
     """
     arguments = dict(arguments)
+    prefixes = prefixes_to_copy(arguments.pop("copy", copy))
     if (connect := arguments.pop("connect", None)) is not None:
         if path:
             raise TypeError(_NOT_BOTH)
         bound = _CONNECT_SIGNATURE.bind(connect, **arguments)
         bound.apply_defaults()
-        return {"connect": _listed(connect), **bound.kwargs}
-    bound = _SIGNATURE.bind(os.path.realpath(expand_home(path or "")), **{"share": True, **arguments})
-    bound.apply_defaults()
-    return bound.arguments
+        arguments = {"connect": _listed(connect), **bound.kwargs}
+        place = ",".join(map(str, arguments["connect"]))
+    else:
+        place = os.path.realpath(expand_home(path or ""))
+        bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
+        bound.apply_defaults()
+        arguments = bound.arguments
+    del arguments["copy"]
+    source = Source(place, arguments, ("",) if prefixes is None or not arguments.get("share", True) else prefixes)
+    _needed.setdefault(place, set()).update(source.prefixes)
+    return source
 
 
-def _place_of(arguments: Mapping[str, Any]) -> str:
-    return arguments.get("path") or ",".join(map(str, arguments["connect"]))
+def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
+    """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
+    if (found := _opened.get(source.place)) is None or must_reconnect(found[1]):
+        return None
+    (present, d), arguments = found, source.arguments
+    if present.arguments is not arguments and present.arguments != arguments:
+        names = ", ".join(name for name in arguments if arguments[name] != present.arguments[name])
+        raise ValueError(
+            f"this process has opened {source.place!r} with different arguments: give the same {names} everywhere"
+        )
+    return d if all(prefix.startswith(present.prefixes) for prefix in source.prefixes) else None
 
 
-def _usable(place: str) -> tuple[Mapping[str, Any], ReplicatedDict[str, Any]] | None:
-    found = _opened.get(place)
-    return None if found is None or must_reconnect(found[1]) else found
-
-
-def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
-    """Return this process's dict for a directory or for addresses. The first call opens it, and so does the first
-    call after a connected dict has stopped.
-
-    Args:
-        arguments: The result of `completed`.
+def opened(source: Source) -> ReplicatedDict[str, Any]:
+    """Return this process's dict for a directory or for addresses. The first call opens it. So does the first call
+    after a connected dict has stopped, and the first one that needs a larger copy.
 
     Raises:
         ValueError: This process has opened the dict with different arguments.
         ReplidictError: As for `ReplicatedDict`.
     """
-    path = _place_of(arguments)
-    if (found := _usable(path)) is None:
-        # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
-        lock = _opening
-        timeout = arguments["timeout"] if "connect" in arguments else -1
-        if not lock.acquire(timeout=timeout.total_seconds() if isinstance(timeout, timedelta) else timeout):
-            raise ReadTimeout(f"this process has not connected to {path} yet: check that the nodes are reachable")
-        try:
-            if (found := _usable(path)) is None:
-                if stopped := _opened.pop(path, None):
-                    stopped[1].close()
-                found = _opened[path] = arguments, open_dict(**arguments)
-        finally:
-            lock.release()
-    if found[0] is not arguments and found[0] != arguments:
-        names = ", ".join(name for name in arguments if arguments[name] != found[0][name])
-        raise ValueError(f"this process has opened {path!r} with different arguments: give the same {names} everywhere")
-    return found[1]
+    if (d := _usable(source)) is not None:
+        return d
+    # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
+    lock = _opening
+    if not lock.acquire(timeout=_timeout_of(source) if "connect" in source.arguments else -1):
+        raise ReadTimeout(f"this process has not connected to {source.place} yet: check that the nodes are reachable")
+    try:
+        return _open(source) if (d := _usable(source)) is None else d
+    finally:
+        lock.release()
+
+
+def _timeout_of(source: Source) -> float:
+    timeout: float | timedelta = source.arguments["timeout"]
+    return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+
+
+def _open(source: Source) -> ReplicatedDict[str, Any]:
+    """Open a dict that copies what all its adapters need. If that fails, a dict that works stays in use."""
+    old = _opened[source.place][1] if source.place in _opened else None
+    if old is not None and must_reconnect(old):
+        _opened.pop(source.place)[1].close()
+        old = None
+    needed = _needed.setdefault(source.place, set())
+    needed.update(source.prefixes)
+    source = replace(source, prefixes=tuple(needed))
+    d = open_dict(**source.arguments, copy=source.prefixes)
+    if old is not None:
+        with suppress(ReplidictError):
+            d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
+        timer = threading.Timer(min(GRACE * _timeout_of(source), threading.TIMEOUT_MAX), old.close)
+        timer.daemon = True
+        timer.start()
+        _replaced.append((old, timer))
+    _opened[source.place] = source, d
+    return d
 
 
 class Opener:
     """Provides an adapter's dict. `source` is that dict, or the result of `completed`."""
 
-    def __init__(self, source: ReplicatedDict[str, Any] | dict[str, Any]) -> None:
+    def __init__(self, source: ReplicatedDict[str, Any] | Source) -> None:
         self._source = source
 
     def __call__(self) -> ReplicatedDict[str, Any]:
         """Return the dict. Opens it if it is not open."""
-        return self._source if isinstance(self._source, ReplicatedDict) else opened(self._source)
+        return opened(self._source) if isinstance(self._source, Source) else self._source
 
     @property
     def would_block(self) -> bool:
         """Whether the next call has to open the dict. An event loop must leave that call to another thread."""
-        return not isinstance(self._source, ReplicatedDict) and _usable(_place_of(self._source)) is None
+        return isinstance(self._source, Source) and _usable(self._source) is None
 
 
-def opener(d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any]) -> Opener:
+def opener(
+    d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any], linearizable: bool | None
+) -> Opener:
     """Return a function that returns an adapter's dict: `d`, the dict in the directory `path`, or a connected one.
 
     If the dict is a member of a cluster, `opener` opens it immediately, because the other nodes may need this node for
@@ -145,6 +208,7 @@ def opener(d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: 
         path: The directory, or None.
         prefix: The prefix of the adapter's keys.
         arguments: Other arguments of `open_dict`; `share=True` is the default for a directory.
+        linearizable: The argument of an adapter that has `TimedEntries`, or None for one that copies its prefix.
 
     Raises:
         TypeError: Not exactly one of `d`, `path` and `connect` is given, `arguments` is combined with `d`, or
@@ -154,10 +218,10 @@ def opener(d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: 
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
     if d is None and (path is not None or arguments.get("connect") is not None):
-        complete = completed(path, arguments)
-        if any(complete.get(name) for name in ("address", "peers", "join", "discover")):
-            opened(complete)
-        return Opener(complete)
+        source = completed(path, arguments, [prefix] if linearizable is None else copy_for(prefix, linearizable))
+        if any(source.arguments.get(name) for name in ("address", "peers", "join", "discover")):
+            opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
+        return Opener(source)
     given = getattr(d, "sync", d)
     if not isinstance(given, ReplicatedDict) or path is not None or arguments:
         raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
@@ -170,6 +234,8 @@ def argument_of(name: str, value: Any) -> Any:
     if isinstance(value, str):
         if name == "peers":
             return [each for each in value.split(",") if each]
+        if name == "copy":
+            return {"true": True, "false": False}.get(value.lower(), _listed(value) or value)
         if name == "timeout":
             return float(value)
         if name in ("leader_priority", "voter_count"):
@@ -221,6 +287,12 @@ def _renew_lock() -> None:
 def close_all() -> None:
     """Close the dicts that adapters have opened in this process. An adapter that is used afterwards opens its dict
     again. This function is also called at exit."""
+    _needed.clear()
+    while _replaced:
+        d, timer = _replaced.pop()
+        timer.cancel()
+        timer.join()
+        d.close()
     while _opened:
         _opened.popitem()[1][1].close()
 

@@ -49,7 +49,7 @@ from replidict import (
     Transaction,
     Versioned,
 )
-from replidict.contrib.opened import open_dict
+from replidict.contrib.opened import argument_of, open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
 from replidict.runtime.paths import expand_home
 from replidict.runtime.systemd import notify
@@ -95,7 +95,8 @@ class ReplidictDCS(AbstractDCS):
         self._has_failed = False
         try:
             self._section = Section.parse(config)
-            self._arguments = self._section.arguments(patronictl=self._ctl)
+            copy = [f"{self._base_path}/"] if self._section.copy is None else argument_of("copy", self._section.copy)
+            self._arguments = self._section.arguments(patronictl=self._ctl) | {"copy": copy}
             self._opened(_countdown(self._retry_timeout))
         except (ValueError, SecurityError, StorageError) as error:
             raise PatroniFatalException(f"{SECTION}: {error}") from None

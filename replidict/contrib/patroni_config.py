@@ -51,6 +51,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     secret_file: str | None = None
     tls: _Certificates | None = None
     insecure: bool = False
+    copy: bool | str | list[str] | None = None
     options: dict[str, Any] = {}
 
     @classmethod
@@ -65,7 +66,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError(f"{error}. The settings are {', '.join(cls.__struct_fields__)}") from None
 
     def arguments(self, *, patronictl: bool = False) -> dict[str, Any]:
-        """Return the arguments for `open_dict`. Raises `ValueError` if the settings don't fit together.
+        """Return the arguments for `open_dict`, except `copy`. Raises `ValueError` if the settings don't fit together.
 
         patronictl always connects. With a member's settings, it tries all the addresses that they name.
         """

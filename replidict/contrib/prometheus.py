@@ -6,16 +6,17 @@ contains a key of the dict, but the prefix of each queue is a label.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any, get_args, get_type_hints
 
 from prometheus_client import registry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from typing_extensions import override
 
-from replidict import ReplicatedDict, ReplidictError, Status, __version__
+from replidict import JobCounts, ReplicatedDict, ReplidictError, Status, __version__
+from replidict.api.for_adapters import copies_everything
 
 ROLES = get_args(get_type_hints(Status)["role"])
 GAUGES = {
@@ -41,11 +42,17 @@ COUNTERS = {
     "entries_deleted": "Log entries that conflicted with a leader's",
     "entries_resent": "Log entries that this leader sent more than once",
 }
+QUEUES_TIMEOUT = 1.0
+"""How long a process without a full copy waits for the counts of the queues, in seconds."""
+
 _CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
 
 
 class Collector(registry.Collector):
     """Exports `ReplicatedDict.status()` and the counts of all queues as metrics. Each scrape reads them anew.
+
+    With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
+    counts that the previous scrape has asked for.
 
     Args:
         d: The dict. If a process has several dicts, use a separate registry for each, because their metrics have the
@@ -63,7 +70,22 @@ class Collector(registry.Collector):
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         if not callable(getattr(d, "status", None)):  # fail here, not at the first scrape
             raise TypeError(f"{d!r} is not a ReplicatedDict")
-        self._dict = d
+        self._dict: ReplicatedDict[Any, Any] = getattr(d, "sync", d)
+        self._queues: dict[str, JobCounts] = {}
+
+    def _read_queues(self, timeout: float) -> None:
+        try:
+            self._queues = self._dict.queues(timeout=timeout)
+        except ReplidictError:  # for instance because the node has stopped
+            self._queues = {}
+
+    def _update_queues(self) -> None:
+        if copies_everything(self._dict):
+            self._read_queues(0)
+        elif (loop := asyncio._get_running_loop()) is None:
+            self._read_queues(QUEUES_TIMEOUT)
+        else:
+            loop.run_in_executor(None, self._read_queues, QUEUES_TIMEOUT)
 
     @override
     def collect(self) -> Iterable[Metric]:
@@ -97,10 +119,10 @@ class Collector(registry.Collector):
                 voters.add_metric([zone], count)
             yield voters
         jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
-        with suppress(ReplidictError):  # the copy can't be read, for instance because the node has stopped
-            for prefix, counts in self._dict.queues(timeout=0).items():
-                for state, count in counts._asdict().items():
-                    jobs.add_metric([prefix, state], count)
+        self._update_queues()
+        for prefix, counts in self._queues.items():
+            for state, count in counts._asdict().items():
+                jobs.add_metric([prefix, state], count)
         yield jobs
         about = {
             "version": __version__,

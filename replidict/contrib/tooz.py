@@ -85,7 +85,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     For example: `replidict:///var/lib/service/coordination?address=10.0.0.1:7000&peers=10.0.0.2:7000,10.0.0.3:7000`.
     To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:7000,10.0.0.2:7000`.
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
-    number of seconds after which the memberships and locks of a dead process expire.
+    number of seconds after which the memberships and locks of a dead process expire. By default, the process copies
+    only the groups and their members.
     """
 
     CHARACTERISTICS = (
@@ -99,6 +100,9 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
         arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
+        if isinstance(copy := options.get("copy"), list | tuple) and len(copy) != 1:  # `collapse` keeps one prefix
+            arguments["copy"] = copy
+        arguments.setdefault("copy", [GROUPS, MEMBERS])
         self._ttl = float(arguments.pop("timeout", TTL))
         self._host, self._path, self._arguments = parsed_url.netloc, parsed_url.path, arguments
         self._leading: dict[bytes, Lock] = {}

@@ -20,7 +20,8 @@ from replidict.contrib.cachelib import ReplidictCache
 
 @pytest.fixture(scope="module")
 def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedDict[str, Any]]:
-    with ReplicatedDict[str, Any](tmp_path_factory.mktemp("data"), options=Options(durability="process")) as d:
+    options = Options(durability="process")
+    with ReplicatedDict[str, Any](tmp_path_factory.mktemp("data"), share=True, copy=False, options=options) as d:
         yield d
 
 

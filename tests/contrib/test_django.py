@@ -126,7 +126,8 @@ from importlib import import_module
 from unittest import mock
 import pytest
 from django.conf import settings
-from replidict import ReadTimeout, ReplicatedDict
+from replidict import ReadTimeout
+from replidict.api.for_adapters import Lookup
 
 cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": sys.argv[1], "OPTIONS": {"share": False}}
 settings.configure(CACHES={"default": cache}, SECRET_KEY="x")
@@ -136,7 +137,7 @@ session = Djangos()
 session["user"] = "ann"
 session.save()
 key = session.session_key
-with mock.patch.object(ReplicatedDict, "barrier", side_effect=ReadTimeout("no majority")):
+with mock.patch.object(Lookup, "keys", side_effect=ReadTimeout("no majority")):
     for load in (Ours(key).load, lambda: asyncio.run(Ours(key).aload())):
         with pytest.raises(ReadTimeout):
             load()

@@ -6,6 +6,7 @@ import inspect
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from decimal import Decimal
 from functools import partial
 from types import SimpleNamespace
@@ -25,11 +26,19 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
 from tests.support.adapters import django_cache
+from tests.support.clusters import QUICK, alone
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 ONCE = RateLimitItemPerYear(1)
+
+
+@pytest.fixture(params=["own", "connected-none"])
+def replidict_dict(tmp_path, request):
+    """The promises hold with a copy and without one."""
+    with alone(tmp_path / "d", request.param, options=QUICK, timeout=60) as d:
+        yield d
 
 
 def result(found):
@@ -104,12 +113,15 @@ def reads_of(d, **arguments):
     return reads
 
 
-def test_reads_see_what_has_returned_anywhere():
+@pytest.mark.parametrize("connects", [False, True], ids=["member", "without a copy"])
+def test_reads_see_what_has_returned_anywhere(connects):
     """On a node that lags behind, every read waits for the writes that have returned elsewhere."""
-    with Cluster(3, timeout=30) as cluster:
+    with Cluster(3, timeout=30) as cluster, ExitStack() as stack:
+        d = cluster[0]
+        if connects:
+            d = stack.enter_context(ReplicatedDict.connect(d.status().address, copy=False, timeout=30))
         cluster.partition({0}, {1, 2})
         write_everywhere(cluster[1])
-        d = cluster[0]
         reads = reads_of(d) | {
             "django add": lambda: not django_cache(d).add("new", 2, 0),
             "django incr": lambda: django_cache(d).incr("new", 0),

@@ -1,0 +1,191 @@
+"""What adapters copy, and what their reads cost if they copy nothing."""
+
+import asyncio
+import time
+
+import pytest
+from celery import Celery
+from limits.storage import storage_from_string
+from prometheus_client import CollectorRegistry
+from tooz import coordination
+
+from replidict import NotCommitted, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict.contrib import django, opened
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.celery import Scheduler
+from replidict.contrib.key_value import ReplidictStore
+from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.prometheus import Collector
+from replidict.testing import fail_next, steal_lock
+from tests.contrib.test_promises import ONCE, limiters, reads_of, result, write_everywhere
+from tests.remote.test_partial_copy import messages_of
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.adapters import django_cache
+from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.internals import copy_of
+
+
+@pytest.fixture
+def address():
+    return free_addresses(1)[0]
+
+
+@pytest.fixture
+def node(tmp_path, address):
+    with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60) as node:
+        assert node.wait_ready(60)
+        yield node
+        opened.close_all()
+
+
+@pytest.fixture
+def d(node, address):
+    with ReplicatedDict.connect(address, copy=False, timeout=60) as d:
+        yield d
+
+
+def of_celery(**arguments):
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.beat_replidict = arguments
+    return Scheduler(app)._dict()
+
+
+def of_tooz(**arguments):
+    coordinator = coordination.get_coordinator("replidict://", b"me", **arguments)
+    coordinator._open()
+    return coordinator._dict
+
+
+CACHES = {
+    "django.cache/": lambda **arguments: django.ReplidictCache("", {"OPTIONS": arguments})._dict,
+    "cachelib/": lambda **arguments: ReplidictCache(**arguments)._open(),
+    "key_value/": lambda **arguments: ReplidictStore(**arguments)._open(),
+    "limits/": lambda **arguments: ReplidictStorage(**arguments)._open(),
+}
+OTHERS = {
+    ("apscheduler/",): lambda **arguments: ReplidictJobStore(**arguments)._d,
+    ("celery/shop/",): of_celery,
+    ("tooz/groups/", "tooz/members/"): of_tooz,
+}
+
+
+def copied(make, **arguments):
+    with make(**arguments) as d:
+        opened.close_all()
+        return copy_of(d).prefixes
+
+
+def test_what_each_adapter_copies(node, address):
+    for prefix, make in CACHES.items():
+        assert copied(make, connect=address) == ()
+        deadlines = {f"replidict.expires/{prefix}", "replidict.expires/sha256:"}
+        assert set(copied(make, connect=address, linearizable=False)) == {prefix, *deadlines}
+    for prefixes, make in OTHERS.items():
+        assert copied(make, connect=address) == prefixes
+
+
+@pytest.mark.parametrize(("copy", "prefixes"), [(True, None), (False, ()), (["a/", "b/"], ("a/", "b/"))])
+def test_every_adapter_accepts_copy(node, address, copy, prefixes):
+    for make in (CACHES | OTHERS).values():
+        assert copied(make, connect=address, copy=copy) == prefixes
+
+
+@pytest.mark.parametrize(("text", "prefixes"), [("true", None), ("False", ()), ("a/,b/", ("a/", "b/"))])
+def test_copy_in_a_uri(node, address, text, prefixes):
+    assert copied(storage_from_string(f"replidict://?connect={address}&copy={text}")._open) == prefixes
+
+
+@pytest.mark.parametrize("make", [CACHES["cachelib/"], OTHERS["apscheduler/",]])
+def test_an_embedded_node_has_everything(tmp_path, make):
+    assert copied(make, path=tmp_path, share=False, options=QUICK, copy=False) is None
+    with pytest.raises(ValueError, match="copy=1"):
+        make(path=tmp_path, share=False, copy=1)
+
+
+def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch):
+    """That includes adapters that are created after it was opened. Their reads then outlast an outage."""
+    monkeypatch.setattr(opened, "GRACE", 0)
+    sessions, pages = ReplidictCache(connect=address), ReplidictCache(connect=address, prefix="p/", linearizable=False)
+    sessions.set("session", 1)
+    first = sessions._open()
+    pages.set("page", 2)
+    assert pages._open() is first
+    late = ReplidictCache(connect=address, prefix="late/", linearizable=False)
+    late.set("page", 3)
+    assert sessions._open() is late._open() is not first and sessions.get("session") == 1
+    wait_until(lambda: first.status().role == "stopped", "the first dict is closed")
+    node.close()
+    assert (pages.get("page"), late.get("page")) == (2, 3)
+
+
+def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address):
+    pages = ReplidictCache(connect=address, linearizable=False, timeout=2)
+    pages.set("page", 1)
+    node.close()
+    with pytest.raises(ReplidictError):
+        ReplidictCache(connect=address, prefix="late/", linearizable=False, timeout=2).get("page")
+    assert pages.get("page") == 1
+
+
+def test_each_read_is_one_request(d, monkeypatch):
+    """Only a listing needs another one, for the deadlines of what it has found."""
+    write_everywhere(d)
+    asked, _ = messages_of(d, monkeypatch)
+    names = ["new", *map(str, range(100)), "x" * 200]
+    reads = reads_of(d) | {
+        "django many": lambda: django_cache(d).get_many(names) == {"new": 1},
+        "cachelib many": lambda: ReplidictCache(d).get_many(*names)[0],
+        "key_value many": lambda: asyncio.run(ReplidictStore(d).get_many(names))[0],
+    }
+    for name, read in reads.items():
+        asked.clear()
+        assert read(), name
+        assert len(asked) == 1 + name.endswith(("keys", "collections")) and asked[0].linearizable, name
+
+
+def test_very_many_keys_and_large_values(d):
+    cache, values = ReplidictCache(d), {f"{number:0200}": number for number in range(3000)}
+    values |= {f"large {number}": "x" * 2**21 for number in range(4)}
+    cache.set_many(values)
+    assert cache.get_many(*values) == list(values.values())
+
+
+def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(node, d):
+    """The dict's own timeout is a minute."""
+    node.close()
+    started = time.monotonic()
+    for name, limiter in limiters(d, timeout=0.05).items():
+        with pytest.raises(NotCommitted if "Fixed" in name else (NotCommitted, ReadTimeout)):
+            result(limiter.hit(ONCE))
+        with pytest.raises(ReadTimeout):
+            result(limiter.test(ONCE))
+    assert time.monotonic() - started < 30
+
+
+def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
+    d.queue("mail/").put("hello")
+
+    def registry_of(d):
+        (registry := CollectorRegistry()).register(Collector(d))
+        return registry
+
+    def waiting(registry):
+        return registry.get_sample_value("replidict_jobs", {"queue": "mail/", "state": "waiting"})
+
+    async def in_a_loop(registry):
+        return waiting(registry)
+
+    registry, of_aio = registry_of(d), registry_of(d.aio)
+    assert waiting(registry) == registry.get_sample_value("replidict_keys") == 1
+    wait_until(lambda: asyncio.run(in_a_loop(of_aio)) == 1, "a scrape has the counts")
+    node.close()
+    assert asyncio.run(in_a_loop(of_aio)) == 1  # without asking
+
+
+def test_the_helpers_for_tests_need_no_copy(d):
+    fail_next(d, NotCommitted)
+    with pytest.raises(NotCommitted):
+        d["key"] = 1
+    lock = d.lock("report")
+    assert lock.acquire() and steal_lock(d, "report") == 1 and lock.held.lost.wait(60)
