@@ -69,7 +69,8 @@ class OutcomeUnknown(ReplidictError, TimeoutError):
 class ReadTimeout(ReplidictError, TimeoutError):
     """No majority confirmed in time that the read was current. Try again.
 
-    Also raised if the node was restarted after a crash and has not heard from a leader yet.
+    Also raised if the node was restarted after a crash and has not heard from a leader yet, or if no node answered a
+    read of something that `copy=` leaves out.
     """
 
 

@@ -89,7 +89,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     def __getitem__(self, key: K) -> V:
         """Return the value of a key in this node's copy. Raises `KeyError` if the key is absent, or `DecodingError` if
-        this machine can't decode the value."""
+        this machine can't decode the value. Raises `ReplidictError` if `copy=` leaves the key out: use `get`."""
         return self._local[key]
 
     def __contains__(self, key: object) -> bool:

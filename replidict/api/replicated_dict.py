@@ -89,7 +89,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     """A dict that Raft replicates to every node of a cluster. Each node stores it on disk.
 
     Opening a `ReplicatedDict` starts a node in this process or, with `share=True`, in a separate process. Writes return
-    once a majority of the voters has them on disk. Plain reads use this node's copy, without the network.
+    once a majority of the voters has them on disk. Plain reads use this node's copy, without the network. If `copy`
+    leaves a key out, reading it takes a round trip to the node, and raises `ReadTimeout` if no node answers.
 
     The constructor returns once the files are open and the node listens at its address. With `join`, it also waits
     until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one. With
@@ -412,7 +413,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __getitem__(self, key: K) -> V:
         """Return the value of a key in this node's copy. Raises `KeyError` if the key is absent, or `DecodingError` if
-        this machine can't decode the value."""
+        this machine can't decode the value. For a key that `copy=` leaves out, it may also raise `ReadTimeout`."""
         try:
             item = self._map.readable[key] if type(key) is str else self._map.find(key)
         except KeyError:
@@ -449,6 +450,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         timeout: Seconds | None = None,
     ) -> Any:
         """Read a value from this node's copy, by default without checking that the copy is current.
+
+        A key that `copy=` leaves out is read through the node, with one round trip.
 
         A plain read needs no network. It never returns an uncommitted write, and it never sees an older state than
         a previous read on this node did. To guarantee this, the first reads after a crash may have to wait
@@ -1580,7 +1583,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             timeout: Seconds to wait if the copy can't be read yet, or None for the dict's timeout.
 
         Raises:
-            ReadTimeout: The copy can't be read yet.
+            ReadTimeout: The copy can't be read yet or, with `copy=`, no node has answered.
             ClosedError, StorageError: The node has stopped.
 
         Example:

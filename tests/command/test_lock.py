@@ -15,10 +15,12 @@ from pathlib import Path
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.command import lock as lock_module
 from replidict.command.lock import LEFTOVER_SECONDS
 from replidict.runtime.threads import clock
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
 from tests.support.command import run
+from tests.support.internals import copy_of
 from tests.support.processes import processes, start_all
 from tests.support.serving import COMMAND, environment
 
@@ -84,6 +86,11 @@ def test_streams_token_and_status(d, start):
         assert process.communicate("in", 60) == ("in", "err\n") and third.read() == "3\n"
     assert process.returncode == 42 and not d.locks()
     wait_until_gone([child])
+
+
+def test_no_key_is_copied(d):
+    with lock_module._connect([d.status().address], 60, {}) as connected:
+        assert copy_of(connected).prefixes == ()
 
 
 def test_a_lock_that_somebody_else_holds(d, start):

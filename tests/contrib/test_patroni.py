@@ -26,6 +26,7 @@ from replidict.contrib.patroni_launchers import TESTED
 from replidict.testing import Cluster, fail_next
 from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 from tests.support.patroni import configuration, script_of
 
 # isort: split
@@ -177,6 +178,15 @@ def test_only_calls_whose_errors_are_expected_raise(d, start, monkeypatch, caplo
             assert isinstance(raised.value.__cause__, error), name
         else:
             assert not write(a) and "replidict: " in caplog.text, name
+
+
+@pytest.mark.parametrize(
+    ("section", "prefixes"), [({}, ("/service/test/",)), ({"copy": "false"}, ()), ({"copy": True}, None)]
+)
+def test_only_the_scope_is_copied_by_default(client, section, prefixes):
+    dcs = client("a", **section)
+    assert copy_of(dcs._dict).prefixes == prefixes
+    assert dcs.attempt_to_acquire_leader() and dcs.get_cluster().leader.name == "a"
 
 
 def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
