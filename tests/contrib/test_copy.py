@@ -1,7 +1,6 @@
-"""What adapters copy, and what their reads cost if they copy nothing."""
+"""What adapters copy."""
 
 import asyncio
-import time
 
 import pytest
 from celery import Celery
@@ -9,7 +8,7 @@ from limits.storage import storage_from_string
 from prometheus_client import CollectorRegistry
 from tooz import coordination
 
-from replidict import NotCommitted, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict import NotCommitted, ReplicatedDict, ReplidictError
 from replidict.contrib import django, opened
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
@@ -18,10 +17,7 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import ReplidictStorage
 from replidict.contrib.prometheus import Collector
 from replidict.testing import fail_next, steal_lock
-from tests.contrib.test_promises import ONCE, limiters, reads_of, result, write_everywhere
-from tests.remote.test_partial_copy import messages_of
 from tests.support.adapters import close_dicts as close_dicts
-from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.internals import copy_of
 
@@ -128,39 +124,11 @@ def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address
     assert pages.get("page") == 1
 
 
-def test_each_read_is_one_request(d, monkeypatch):
-    """Only a listing needs another one, for the deadlines of what it has found."""
-    write_everywhere(d)
-    asked, _ = messages_of(d, monkeypatch)
-    names = ["new", *map(str, range(100)), "x" * 200]
-    reads = reads_of(d) | {
-        "django many": lambda: django_cache(d).get_many(names) == {"new": 1},
-        "cachelib many": lambda: ReplidictCache(d).get_many(*names)[0],
-        "key_value many": lambda: asyncio.run(ReplidictStore(d).get_many(names))[0],
-    }
-    for name, read in reads.items():
-        asked.clear()
-        assert read(), name
-        assert len(asked) == 1 + name.endswith(("keys", "collections")) and asked[0].linearizable, name
-
-
 def test_very_many_keys_and_large_values(d):
     cache, values = ReplidictCache(d), {f"{number:0200}": number for number in range(3000)}
     values |= {f"large {number}": "x" * 2**21 for number in range(4)}
     cache.set_many(values)
     assert cache.get_many(*values) == list(values.values())
-
-
-def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(node, d):
-    """The dict's own timeout is a minute."""
-    node.close()
-    started = time.monotonic()
-    for name, limiter in limiters(d, timeout=0.05).items():
-        with pytest.raises(NotCommitted if "Fixed" in name else (NotCommitted, ReadTimeout)):
-            result(limiter.hit(ONCE))
-        with pytest.raises(ReadTimeout):
-            result(limiter.test(ONCE))
-    assert time.monotonic() - started < 30
 
 
 def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):

@@ -19,7 +19,7 @@ from apscheduler.schedulers.base import STATE_PAUSED
 from asgiref.sync import async_to_sync
 from limits.limits import RateLimitItemPerYear
 
-from replidict import Options, ReplicatedDict
+from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.key_value import ReplidictStore
@@ -142,6 +142,42 @@ def test_local_reads_are_an_option(replidict_cluster):
     write_everywhere(replidict_cluster[0])
     replidict_cluster.partition({0}, {1, 2})
     assert [name for name, read in reads_of(replidict_cluster[0], linearizable=False).items() if not read()] == []
+
+
+@pytest.fixture
+def uncopied():
+    """A node, and a process that is connected to it and copies nothing."""
+    with Cluster(1) as cluster, ReplicatedDict.connect(cluster[0].status().address, copy=False, timeout=60) as d:
+        yield cluster[0], d
+
+
+def test_each_read_is_one_request(uncopied, monkeypatch):
+    """Only a listing needs another one, for the deadlines of what it has found."""
+    write_everywhere(d)
+    asked, _ = messages_of(uncopied, monkeypatch)
+    names = ["new", *map(str, range(100)), "x" * 200]
+    reads = reads_of(d) | {
+        "django many": lambda: django_cache(d).get_many(names) == {"new": 1},
+        "cachelib many": lambda: ReplidictCache(d).get_many(*names)[0],
+        "key_value many": lambda: asyncio.run(ReplidictStore(d).get_many(names))[0],
+    }
+    for name, read in reads.items():
+        asked.clear()
+        assert read(), name
+        assert len(asked) == 1 + name.endswith(("keys", "collections")) and asked[0].linearizable, name
+
+
+def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(uncopied):
+    """The dict's own timeout is a minute."""
+    node, d = uncopied
+    node.close()
+    started = time.monotonic()
+    for name, limiter in limiters(d, timeout=0.05).items():
+        with pytest.raises(NotCommitted if "Fixed" in name else (NotCommitted, ReadTimeout)):
+            result(limiter.hit(ONCE))
+        with pytest.raises(ReadTimeout):
+            result(limiter.test(ONCE))
+    assert time.monotonic() - started < 30
 
 
 # -- keys -------------------------------------------------------------------------------------------------------------
