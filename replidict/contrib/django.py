@@ -29,7 +29,7 @@ from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.contrib.entries import Reading, TimedEntries, copy_for, ttl_of
+from replidict.contrib.entries import EntriesRead, TimedEntries, copy_for, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
@@ -145,7 +145,7 @@ class ReplidictCache(BaseCache):
         made = self.make_and_validate_key(key, version)
         return made in self._entries.read([made], self._linearizable)
 
-    def _value(self, seen: Reading, made: str, default: Any) -> Any:
+    def _value(self, seen: EntriesRead, made: str, default: Any) -> Any:
         with self._refusing:
             found = seen.get(made, _ABSENT)
         if found is _ABSENT:

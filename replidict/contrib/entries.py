@@ -67,7 +67,7 @@ def _before_a_write() -> Iterator[None]:
         raise NotCommitted(f"this write was not sent, because it needs a read first: {error}") from None
 
 
-class Reading:
+class EntriesRead:
     """Some entries, as a read has found them."""
 
     def __init__(self, deadline_keys: dict[str, str], found: Found) -> None:
@@ -135,28 +135,28 @@ class TimedEntries:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def read(self, keys: Iterable[str], linearizable: bool = False) -> Reading:
+    def read(self, keys: Iterable[str], linearizable: bool = False) -> EntriesRead:
         """Read entries (rule 4)."""
         pairs = self._paired(keys)
-        return Reading(pairs, self._lookup(linearizable).keys([*pairs.values(), *pairs]))
+        return EntriesRead(pairs, self._lookup(linearizable).keys([*pairs.values(), *pairs]))
 
-    async def aread(self, keys: Iterable[str], linearizable: bool = False) -> Reading:
+    async def aread(self, keys: Iterable[str], linearizable: bool = False) -> EntriesRead:
         """See `read`."""
         pairs = self._paired(keys)
-        return Reading(pairs, await self._lookup(linearizable).akeys([*pairs.values(), *pairs]))
+        return EntriesRead(pairs, await self._lookup(linearizable).akeys([*pairs.values(), *pairs]))
 
-    def listing(self, prefix: str, linearizable: bool) -> Reading:
+    def listing(self, prefix: str, linearizable: bool) -> EntriesRead:
         """Read the entries whose keys begin with `prefix`, in insertion order and without their values. Their deadlines
         take another request."""
         found = self._lookup(linearizable).under(prefix)
         pairs = self._paired(_entries_among(found))
-        return Reading(pairs, found | self._lookup().keys(_of_timed(pairs, found)))
+        return EntriesRead(pairs, found | self._lookup().keys(_of_timed(pairs, found)))
 
-    async def alisting(self, prefix: str, linearizable: bool) -> Reading:
+    async def alisting(self, prefix: str, linearizable: bool) -> EntriesRead:
         """See `listing`."""
         found = await self._lookup(linearizable).aunder(prefix)
         pairs = self._paired(_entries_among(found))
-        return Reading(pairs, found | await self._lookup().akeys(_of_timed(pairs, found)))
+        return EntriesRead(pairs, found | await self._lookup().akeys(_of_timed(pairs, found)))
 
     def _lookup(self, linearizable: bool = False) -> Lookup:
         return Lookup(self.d, linearizable, self._timeout)

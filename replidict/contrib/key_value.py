@@ -31,7 +31,7 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.contrib.entries import DEADLINES, Reading, TimedEntries, ttl_of
+from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
 
@@ -195,7 +195,7 @@ class ReplidictStore(
         await asyncio.gather(a.sub(DEADLINES + prefix).clear(), (a.sub(prefix) if prefix else a).clear())
 
 
-def _entry(seen: Reading, key: str) -> ManagedEntry | None:
+def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:
     """Return an entry, unless it has expired (rule 3)."""
     left, value = seen.seconds_left(key), seen.get(key)
     if value is None:

@@ -25,7 +25,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.contrib.entries import Reading, TimedEntries, ttl_of
+from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import argument_of, linearizable_of, opener
 
@@ -49,7 +49,7 @@ def _recent(hits: list[tuple[float, int]], expiry: int, now: float) -> list[tupl
     return [(at, number) for at, number in hits if at > now - expiry]
 
 
-def _end(seen: Reading, key: str) -> float:
+def _end(seen: EntriesRead, key: str) -> float:
     """Return the Unix time at which a fixed window ends."""
     return time.time() + (seen.seconds_left(key) or 0.0)
 
@@ -60,7 +60,7 @@ def _moving_window(stored: list[tuple[float, int]], expiry: int) -> tuple[float,
     return hits[0][0] if hits else now, sum(number for _, number in hits)
 
 
-def _sliding_window(seen: Reading, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
+def _sliding_window(seen: EntriesRead, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
     previous, current = (seen.get(key, 0) for key in keys)
     left = expiry - now % expiry
     return previous, left if previous else 0.0, current, left + expiry
@@ -137,7 +137,7 @@ class ReplidictStorage(
     def _entries(self) -> TimedEntries:
         return TimedEntries(self._open(), self._timeout)
 
-    def _read(self, *keys: str) -> Reading:
+    def _read(self, *keys: str) -> EntriesRead:
         """Read keys of the dict (rule 3)."""
         return self._entries.read(keys, self._linearizable)
 
@@ -273,7 +273,7 @@ class AsyncReplidictStorage(
             await asyncio.to_thread(self._sync._open)
         return self._sync._open().aio
 
-    async def _read(self, *keys: str) -> Reading:
+    async def _read(self, *keys: str) -> EntriesRead:
         """Read keys of the dict, which must be open (rule 3)."""
         return await self._sync._entries.aread(keys, self._sync._linearizable)
 

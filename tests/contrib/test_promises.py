@@ -27,6 +27,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
 from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK, alone
+from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
@@ -153,8 +154,10 @@ def uncopied():
 
 def test_each_read_is_one_request(uncopied, monkeypatch):
     """Only a listing needs another one, for the deadlines of what it has found."""
+    _, d = uncopied
     write_everywhere(d)
-    asked, _ = messages_of(uncopied, monkeypatch)
+    asked, submit = [], copy_of(d).reads.submit
+    monkeypatch.setattr(copy_of(d).reads, "submit", lambda read: asked.append(read) or submit(read))
     names = ["new", *map(str, range(100)), "x" * 200]
     reads = reads_of(d) | {
         "django many": lambda: django_cache(d).get_many(names) == {"new": 1},
