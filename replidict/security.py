@@ -310,6 +310,12 @@ def member_of(address: str) -> str:
     return checked_address(address, "address")
 
 
+def check_id(name: str, given: str) -> None:
+    """Raise a `ValueError` that names the argument, unless `given` has the form of a node id or a cluster id."""
+    if not re.fullmatch("[0-9a-f]{32}", given):
+        raise ValueError(f"{name}={given!r}: must be 32 hexadecimal digits")
+
+
 def checked_address(address: object, name: str, *, to_listen: bool = False) -> str:
     """Return an address in normalized form. If it is invalid, raises a `ValueError` that names the argument."""
     if not isinstance(address, str):

@@ -199,6 +199,8 @@ class DiscoverAnswer(_Answer, frozen=True, tag=50):
 
     report: NodeReport
     members: MembersAre | None = None
+    notices: list[SupersedeRequest] = []
+    """From the founder of a recovered cluster: its notice to each old cluster. 0.4.0 sends none."""
 
 
 Answer = (
@@ -556,7 +558,7 @@ class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
 
 class DiscoverRequest(_Request, frozen=True, tag=50):
     """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
-    its cluster and its address."""
+    its address and, unless it only asks for `DiscoverAnswer.notices`, its cluster."""
 
     since = 4
     answer = DiscoverAnswer

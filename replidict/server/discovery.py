@@ -26,6 +26,7 @@ from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
 from replidict.protocol.discovery_messages import Founding, NodeReport
+from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.runtime.logging_thread import Logger, LogThrottle
@@ -33,6 +34,7 @@ from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, c
 from replidict.security import Security
 from replidict.server.discover_source import STOP_POLL, Lookups, Source, resolve
 from replidict.server.joining import Joiner
+from replidict.server.supersede_notifier import REQUEST_INTERVAL, notice_of, take_notice
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import old_clusters
 from replidict.transport.dialing import MISSED_AFTER
@@ -176,6 +178,8 @@ class Discovery(HelperThread):
         """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
         current members: all that this node knows may have moved, or have been replaced."""
         engine, own = self._node.engine, self._node.store.identity.cluster_id
+        if _is_other(client.cluster_id, self._node) and client.level >= MOVING_LEVEL:
+            self._fetch_notices(client)
         other = (
             _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
         )
@@ -187,6 +191,19 @@ class Discovery(HelperThread):
         if client.cluster_id == own:
             self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
         return other
+
+    def _fetch_notices(self, client: Client) -> None:
+        """Ask a node of another cluster whether it was recovered from this one. If so, go on asking until this node
+        stops or has a leader, because each notice keeps it out of elections only for a while."""
+        own = self._node.store.identity.cluster_id
+        with suppress(ReplidictError):  # this node has stopped, or doesn't trust the founder
+            while self._node.engine.state.leader is None:
+                notices = client.request(DiscoverRequest, address=self._address).notices
+                if (notice := next((each for each in notices if each.cluster_id == own), None)) is None:
+                    return
+                take_notice(self._node, notice)
+                if self._stopping.wait(REQUEST_INTERVAL):
+                    return
 
     def _stays(self, client: Client) -> bool:
         """Whether both clusters are going to stay. If one of them has no leader, it may be the old cluster of a
@@ -220,8 +237,10 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
             raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
     me = node.store.identity
-    if _is_other(request.cluster_id, node):
+    if request.cluster_id not in ("", me.cluster_id):  # even an old cluster: it names itself only if it stays
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
         node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
         _note_other_cluster(node, [printable(request.address)])
-    return DiscoverAnswer(request.id, NodeReport(me.node_id, me.address, me.cluster_id), node.engine.members_are())
+    report = NodeReport(me.node_id, me.address, me.cluster_id)
+    notices = [notice_of(node, old) for old in old_clusters(node.store.recovered).values()]
+    return DiscoverAnswer(request.id, report, node.engine.members_are(), notices)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
-import re
 import secrets
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -44,10 +42,11 @@ from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Workers, clock
-from replidict.security import member_of
+from replidict.security import check_id, member_of
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
+from replidict.server.supersede_notifier import take_notice
 from replidict.status import Status
 from replidict.storage.backup import not_made
 from replidict.storage.directory import remove
@@ -163,7 +162,6 @@ KEYS_BYTES = 64 * 1024
 ASKED = "asked-"
 """Backups for clients are written to temporary files whose names begin with this."""
 
-_ID = re.compile("[0-9a-f]{32}")
 
 T = TypeVar("T")
 
@@ -236,7 +234,7 @@ class RequestHandler:
             msg.TransferRequest: self._transfer,
             msg.JoinRequest: self._admit,
             msg.DiscoverRequest: lambda request, _: node.call_and_wait(partial(answer_to, request, node)),
-            msg.SupersedeRequest: self._on_successor,
+            msg.SupersedeRequest: lambda request, _: take_notice(node, request),
             msg.BackupRequest: self._backup,
         }
         for left in directory.glob(f"{ASKED}*"):
@@ -505,7 +503,7 @@ class RequestHandler:
         self._cluster.hand_over(None if request.to is None else member_of(request.to), call.left)
 
     def _admit(self, request: msg.JoinRequest, call: _Call) -> Answer:
-        _check_id("node_id", request.node_id)
+        check_id("node_id", request.node_id)
         member_of(request.address)
         address = request.address.lower()  # not normalized: a directory of release 0.2.0 keeps its own spelling
         release = Release(request.level, printable(request.version))
@@ -517,14 +515,6 @@ class RequestHandler:
             request.id, self._node.store.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
-
-    def _on_successor(self, request: msg.SupersedeRequest, call: _Call) -> None:
-        # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
-        at = dt.datetime.fromisoformat(request.at).isoformat()
-        notice = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
-        _check_id("successor", notice.successor)
-        _check_id("node_id", notice.node_id)
-        self._node.call_and_wait(lambda: self._node.engine.superseded.on_notice(notice))
 
     # -- backups ------------------------------------------------------------------------------------------------------
 
@@ -571,8 +561,3 @@ def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Itera
             part, total = [], 0
     if part:
         yield part
-
-
-def _check_id(name: str, given: str) -> None:
-    if not _ID.fullmatch(given):
-        raise ValueError(f"{name}={given!r}: must be 32 hexadecimal digits")

@@ -14,11 +14,16 @@ Rules:
    elections only for a while. A line is logged only if it differs from the previous one about the same address, and at
    most a few lines are logged per minute.
 4. Every request has a deadline, so `join` takes no longer than one request.
+5. An old member that has moved is at an address that the notifier doesn't know. It finds the founder with `discover=`,
+   and fetches the notice itself (see `server.discovery`).
 """
 
 from __future__ import annotations
 
+import datetime as dt
 import logging
+
+from msgspec.structs import astuple, replace
 
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, printable
@@ -27,7 +32,7 @@ from replidict.protocol.client_messages import SupersedeRequest
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import HelperThread
-from replidict.security import Security
+from replidict.security import Security, check_id, member_of
 from replidict.storage import schema
 from replidict.transport.timeouts import Timeouts
 
@@ -74,8 +79,7 @@ class SupersedeNotifier(HelperThread):
     def _notify(self, client: Client, old: schema.Recovered) -> None:
         """Repeat the request to an old member until `stop` is called. Raises an error if the member can't be reached or
         doesn't answer."""
-        me = self._node.store.identity
-        notice = old.cluster_id, old.node_id, old.address, old.index, me.cluster_id, me.address, old.at
+        _, _, *notice = astuple(notice_of(self._node, old))  # the client sets the id and the timeout
         client.timeout = self._timeouts.connect
         while not self._stopping.is_set:
             try:
@@ -95,6 +99,25 @@ class SupersedeNotifier(HelperThread):
             self._last_logged = text
             about = f"the member that was at {self._address} before the quorum was lost"
             self._log_throttle.log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
+
+
+def notice_of(node: RaftNode, old: schema.Recovered) -> SupersedeRequest:
+    """Return what the founder of a recovered cluster tells the members of an old one."""
+    me = node.store.identity
+    return SupersedeRequest(
+        0, 0.0, old.cluster_id, old.node_id, old.address, old.index, me.cluster_id, me.address, old.at
+    )
+
+
+def take_notice(node: RaftNode, notice: SupersedeRequest) -> None:
+    """Pass a notice to a member of the old cluster. Raises `ValueError` if it is invalid, and the errors of
+    `Superseded.on_notice`."""
+    # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
+    at = dt.datetime.fromisoformat(notice.at).isoformat()
+    checked = replace(notice, address=member_of(notice.address), founder=member_of(notice.founder), at=at)
+    check_id("successor", checked.successor)
+    check_id("node_id", checked.node_id)
+    node.call_and_wait(lambda: node.engine.superseded.on_notice(checked))
 
 
 def supersede_notifiers(

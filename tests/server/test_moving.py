@@ -9,7 +9,8 @@ import pytest
 
 from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
 from replidict.storage import offline
-from tests.support.clusters import credentials, free_addresses, standing_still, wait_until
+from tests.support.clusters import credentials, free_addresses, node_of, standing_still, wait_until
+from tests.support.serving import run
 
 
 class Machines:
@@ -65,6 +66,22 @@ def test_all_nodes_come_back_at_other_addresses(machines):
         d.close()
     found = offline.inspect(machines.root / "2")
     assert sorted(found.addresses_of(found.members.voters)) == sorted([b, new])
+
+
+def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
+    """The recovered node doesn't know the new addresses, so its old peers have to ask it."""
+    a, b, c, *new = free_addresses(5)
+    machines.start_at([a, b, c])
+    machines.nodes[0]["key"] = "value"
+    for d in machines.nodes.values():
+        d.close()
+    assert run("recover", str(machines.root / "0"), "--yes").returncode == 0
+    machines.listed = [a, *new]
+    machines.open(0, a)["key"] = "recovered"
+    old = [machines.open(1, new[0])]
+    wait_until(lambda: node_of(old[0]).engine.elections.abstains, "the first one knows of the recovery")
+    old.append(machines.open(2, new[1]))
+    wait_until(lambda: all(d.status().role == "removed" for d in old), "both have stopped")
 
 
 def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_path):
