@@ -186,10 +186,10 @@ class Store:
         self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
 
     def note_peer(self, level: int) -> None:
-        """Record that the release of a peer supports this feature level, for `may_move`. It is written with the
-        next term or configuration."""
-        if level < MOVING_LEVEL:
-            self.pins = replace(self.pins, met_older=True)
+        """Record that the release of a peer supports this feature level, for `may_move`. The next `commit` writes
+        it."""
+        if level < MOVING_LEVEL and not self.pins.met_older:
+            self._set_pins(met_older=True)
 
     def _set_pins(self, **changes: object) -> None:
         self.pins = replace(self.pins, **changes)
@@ -198,11 +198,13 @@ class Store:
     @property
     def may_move(self) -> bool:
         """Whether the other members will recognize this node at another address. A cluster that this release has
-        founded needs a moment to raise its level, and its nodes need not wait for that."""
+        founded needs a moment to raise its level, and its founders need not wait for that. Neither need a node that has
+        joined, but has yet to learn the level."""
         if self.promises is not None:
             return True
         is_known = self.members.autopilot is not None and self.identity.node_id in self.members.known_ids()
-        return is_known and (self.format.level >= MOVING_LEVEL or not self.pins.met_older)
+        has_seen_level = 0 < self.joined_at <= self.log.last_index
+        return is_known and (self.format.level >= MOVING_LEVEL or not (self.pins.met_older or has_seen_level))
 
     def move(self, address: str) -> None:
         """Write that this node has another address. An older release would take a moved member for a removed one, so it

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
 from tests.support.clusters import credentials, free_addresses, node_of, standing_still, wait_until
 from tests.support.serving import run
@@ -91,6 +92,19 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
     with pytest.raises(ValueError, match=f"can't move to {new} yet.*Keep this directory"):
         ReplicatedDict(tmp_path, address=new, discover=[other], **credentials())
     assert offline.inspect(tmp_path).identity.address == old
+
+
+def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
+    """It has never met 0.4.0. But a move would make its directory unreadable for 0.4.0, while a rollback is allowed."""
+    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self: "serves programs that run replidict 0.4.0")
+    first, old, new = free_addresses(3)
+    how = {"voter_count": 1, "discover": [first], **credentials()}
+    with ReplicatedDict(machines.root / "first", address=first, **how) as d:
+        d["key"] = "value"
+        with ReplicatedDict(machines.root / "second", address=old, **how) as second:
+            assert second.get("key", linearizable=True) == "value" and second.status().feature_level == 4
+        with pytest.raises(ValueError, match=f"can't move to {new} yet"):
+            ReplicatedDict(machines.root / "second", address=new, **how).close()
 
 
 def test_a_copy_is_refused_and_is_not_called_damaged(machines):
