@@ -231,7 +231,7 @@ def _fields(found: Inspected) -> list[tuple[str, object]]:
         ("voters", " ".join(found.addresses_of(found.members.voters))),
         ("learners", " ".join(found.addresses_of(found.members.learners)) or None),
         ("term", found.vote.term),
-        ("voted for", found.vote.voted_for),
+        ("voted for", found.voted_for),
         ("log entries", log if found.first_index <= found.last_index else f"none, up to {found.last_index}"),
         ("committed", f"at least {found.committed}"),
         ("state table", f"up to {found.applied.index}: {found.applied.rows} keys, revision {found.applied.revision}"),
@@ -261,7 +261,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
         "voters": found.addresses_of(found.members.voters),
         "learners": found.addresses_of(found.members.learners),
         "term": found.vote.term,
-        "voted_for": found.vote.voted_for,
+        "voted_for": found.voted_for,
         "first_index": found.first_index,
         "last_index": found.last_index,
         "last_term": found.last_term,
@@ -346,7 +346,7 @@ def _print_survivors(found: Survivors) -> None:
             each.last_term,
             each.last_index,
             f"{age(time.time() - each.written)} ago",
-            " ".join(each.members.voters),
+            " ".join(each.addresses_of(each.members.voters)),
             "DAMAGED" if each.damage else "furthest" if each is found.furthest else "",
         )
         for each in found.nodes

@@ -156,8 +156,8 @@ class ClusterAdmin:
             if not begun and not lost:
                 raise
             raise OutcomeUnknown(
-                f"{_named(change)}: this node stopped before it learned the outcome, so it may or may not be "
-                f"made: check the members on another node ({error})"
+                self._explain(change, "this node stopped before it learned the outcome, so it may or may not be made")
+                + f": check the members on another node ({error})"
             ) from error
         except NotCommitted:  # the node was too busy to ask
             if lost:

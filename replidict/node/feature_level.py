@@ -108,7 +108,7 @@ class FeatureLevel:
             peer.release = release
             engine.store.note_peer(release.level)
         self._last_change_at = engine.clock()
-        return self.too_old(address, release)
+        return self.too_old(engine.address_of(address), release)
 
     def too_old(self, address: str, release: Release) -> str | None:
         """Return why a node of this release can't be a member, or None if it can."""
@@ -159,9 +159,10 @@ class FeatureLevel:
     def _holds(self) -> list[str]:
         """Return what each member that holds the level says, as far as this node knows. Thread-safe."""
         engine = self._engine
-        said = {peer.address: report.level_hold for peer in list(engine.peers.values()) if (report := peer.report)}
-        said["this node" if engine.address == NO_NETWORK else engine.address] = engine.links.level_hold
-        return [f"{address} {why}" for address, why in sorted(said.items()) if why]
+        peers = list(engine.peers.values())
+        said = [(engine.address_of(peer.address), report.level_hold) for peer in peers if (report := peer.report)]
+        said.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_hold))
+        return [f"{address} {why}" for address, why in sorted(said) if why]
 
     def _log_blocker(self) -> None:
         engine, level = self._engine, self.release.level
@@ -221,14 +222,15 @@ class FeatureLevel:
         if blocker := self._blocker(needed):
             return blocker
         if absent:
-            return f"{', '.join(absent)} can't be reached, so its release is unknown: start it, or remove it"
+            who = self._engine.state.with_addresses(", ".join(absent))
+            return f"{who} can't be reached, so its release is unknown: start it, or remove it"
         return "its leader has not raised it yet: try again"
 
     def _blocker(self, needed: int) -> str:
         """Return what is known to keep the cluster below this level for more than a moment, or an empty str."""
         if old := self._older_than(needed):
             who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
-            return f"{who}: upgrade replidict there"
+            return f"{self._engine.state.with_addresses(who)}: upgrade replidict there"
         return "; ".join(self._holds()) if needed > OLDEST.level else ""
 
     def _older_than(self, needed: int) -> list[Peer]:

@@ -153,8 +153,7 @@ class RaftNode(DictCopy, EngineListener):
         self.on_enter(beginning.cluster_id)
         self.engine.enter()
         self.newcomer = None
-        voters = ", ".join(members.voters)
-        logger.info("%s: is a member of the cluster %s, whose voters are %s", own, beginning.cluster_id, voters)
+        logger.info("%s: is a member of the cluster %s", own, beginning.cluster_id)
 
     # -- the engine's listener ----------------------------------------------------------------------------------------
 
@@ -319,7 +318,8 @@ class RaftNode(DictCopy, EngineListener):
             if is_full:
                 self._answer_calls()
                 engine.step()
-                self.statistics.sample(self.machine.revision, engine.state.term, engine.state.leader)
+                leader = engine.state.leader and engine.address_of(engine.state.leader)
+                self.statistics.sample(self.machine.revision, engine.state.term, leader)
             else:
                 if self.machine.coordination.leases.expiring:
                     self._hide_expired()

@@ -111,8 +111,8 @@ class Elections:
         state = self._state
         if state.role is LEADER and term == state.term:
             raise StorageError(
-                f"{state.store.name}: {peer.address} leads term {term}, and so does this node: one of the two has "
-                "lost its vote; this node stops"
+                f"{state.store.name}: {state.address_of(peer.address)} leads term {term}, and so does this node: one "
+                "of the two has lost its vote; this node stops"
             )
         if state.term != term or state.leader != peer.address or state.role is not Role.FOLLOWER:
             self.step_down(term, peer.address)

@@ -209,8 +209,9 @@ class Replication:
         if message.success:
             if message.match_index > state.log.last_index:
                 raise StorageError(
-                    f"{state.store.name}: {peer.address} acknowledges entry {message.match_index}, but this leader's "
-                    f"log ends at {state.log.last_index}: one of the two has lost data; this node stops"
+                    f"{state.store.name}: {state.address_of(peer.address)} acknowledges entry {message.match_index}, "
+                    f"but this leader's log ends at {state.log.last_index}: one of the two has lost data; this node "
+                    "stops"
                 )
             peer.acknowledged(message.match_index)
             peer.probing = False

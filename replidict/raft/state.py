@@ -382,7 +382,7 @@ class RaftState:
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Log a message, at most once per minute for each subject. It calls members by their names, which are replaced
         by their addresses."""
-        self.log_throttle.log(about, self.clock(), self.with_addresses(text), level)
+        self.log_throttle.log(self.with_addresses(about), self.clock(), self.with_addresses(text), level)
 
     def address_of(self, name: str) -> str:
         """Return the address at which a member was last seen (see `raft.addresses`). Thread-safe."""

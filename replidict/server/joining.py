@@ -75,7 +75,7 @@ class Joiner:
         who = self.address, node_id, self.voter, *THIS, self.voter_count
         client.timeout = seconds
         reply = client.request(msg.JoinRequest, *who)
-        logger.info("%s: admitted by %s to a cluster of %s", self.address, self.member, ", ".join(reply.voters))
+        logger.info("%s: admitted by %s to its cluster", self.address, self.member)
         members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
         return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))
 

@@ -118,6 +118,11 @@ class Inspected:
         """Whether this node knows that it was removed for good."""
         return self.settled.excludes(self.identity)
 
+    @property
+    def voted_for(self) -> str | None:
+        """The last known address of the member for which this node has voted in its term, or None."""
+        return self.vote.voted_for and self.addresses_of([self.vote.voted_for])[0]
+
     def addresses_of(self, names: Iterable[str], members: schema.Members | None = None) -> list[str]:
         """Return the last known addresses of the members with these names in `members`, by default the last ones."""
         node_ids = (members or self.members).node_ids

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
 from tests.support.clusters import credentials, free_addresses, node_of, standing_still, wait_until
@@ -54,6 +55,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
 
     third.transfer_leadership(b)
     assert first.status().is_leader and third.status().leader == b
+    wait_until(lambda: recent_of(third).elections[0].address == b, "the status page has the election")
     with ReplicatedDict.connect(new, **credentials()) as connected:
         assert {each.address: each.is_leader for each in connected.members()} == {b: True, c: False, new: False}
     with pytest.raises(ReplidictError, match=f"{a} is not a member: the member that was there has moved to {b}"):
@@ -67,6 +69,9 @@ def test_all_nodes_come_back_at_other_addresses(machines):
         d.close()
     found = offline.inspect(machines.root / "2")
     assert sorted(found.addresses_of(found.members.voters)) == sorted([b, new])
+    for command in (["inspect"], ["inspect", "--json"], ["recover", "--yes"]):
+        printed = run(*command, str(found.path)).stdout
+        assert b in printed and a not in printed
 
 
 def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
@@ -105,6 +110,18 @@ def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
             assert second.get("key", linearizable=True) == "value" and second.status().feature_level == 4
         with pytest.raises(ValueError, match=f"can't move to {new} yet"):
             ReplicatedDict(machines.root / "second", address=new, **how).close()
+
+
+def test_the_level_waits_for_members_at_their_present_addresses(machines, monkeypatch):
+    """Two members have swapped, so the first address of one would send the operator to the other."""
+    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self: "holds it")
+    a, b, c = free_addresses(3)
+    machines.start_at([a, b, c])
+    machines.nodes[0]["key"] = "value"
+    machines.start_at([b, a, c])
+    first = machines.nodes[0]
+    everybody = "; ".join(f"{address} holds it" for address in sorted([a, b, c]))
+    wait_until(lambda: first.status().level_waits_for == everybody, "each member is named once")
 
 
 def test_a_copy_is_refused_and_is_not_called_damaged(machines):
