@@ -160,9 +160,15 @@ class PartialCopy(RemoteCopy):
     @override
     def before_sending(self) -> None:
         """Send new watches and pins (rule 3)."""
-        if (self._new_pins or self._watches.new) and self.prefixes is not None and self.has_state:
+        if self._must_subscribe:
             numbers = [self._new_pins.popleft() for _ in range(len(self._new_pins))]
             self.link.post(msg.Subscribe(self._watches.take_new(), self._pin(numbers)))  # or with the next connection
+
+    @property
+    def _must_subscribe(self) -> bool:
+        """Whether there are new watches or pins, and a node that can be told of them."""
+        is_served = self.prefixes is not None and self.has_state and self.link.accepted
+        return is_served and bool(self._new_pins or self._watches.new)
 
     def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
         pins = [(number, self._pins[number]) for number in numbers if number in self._pins]
@@ -189,7 +195,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def idle_until(self) -> float:
-        return -inf if self._watches.new and self.has_state and self.read_only is None else super().idle_until()
+        return -inf if self._must_subscribe and self.read_only is None else super().idle_until()
 
     @override
     def _hide_expired(self) -> bool:
@@ -255,12 +261,12 @@ class PartialCopy(RemoteCopy):
             self._series = set()
         self._apply_standings(kinds[fx.Standing])
         self._watches.on_update(kinds[fx.Watching], kinds[fx.WatchEvent], progress.revision)
+        if progress.is_whole:
+            self.on_snapshot_installed()  # first, so that a dropped session doesn't cause a write to be sent again
+            self.has_state = self.reads.is_served = True
         for outcome in kinds[fx.BatchOutcome]:
             self.proposals.on_outcome(_outcome_of(outcome))
-        if progress.is_whole:
-            self.on_snapshot_installed()
-            self.has_state = self.reads.is_served = True
-        elif kinds[fx.LeaseState] or kinds[fx.Standing]:
+        if not progress.is_whole and (kinds[fx.LeaseState] or kinds[fx.Standing]):
             leases = dict.fromkeys(f"lease:{each.lease}" for each in kinds[fx.LeaseState])
             self.on_changes(Changes(system_rows=leases, requests=tuple(each.request for each in kinds[fx.Standing])))
         for answer in kinds[fx.Answer]:
