@@ -139,4 +139,5 @@ BENCHMARK = Benchmark(
     measure,
     compare=("read us", "p50 us", "CPU us", "connect ms", "MiB"),
     against=(FULL, "etcd"),
+    by_default=False,
 )

@@ -131,4 +131,5 @@ BENCHMARK = Benchmark(
     measure,
     compare=("read per s", "write per s", "total MiB"),
     against=("Redis",),
+    by_default=False,
 )
