@@ -120,7 +120,8 @@ def ports(count: int) -> list[str]:
 def three(root: Path, raft: Sequence[str] = (), http: Sequence[str] = ()) -> Iterator[tuple[list[Serve], list[str]]]:
     """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
     and their URLs. Without `raft` and `http`, they use free ports."""
-    raft, http = raft or ports(3), http or ports(3)
+    free = ports(6)  # in one call, so that they all differ
+    raft, http = raft or free[:3], http or free[3:]
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
     nodes = [
         Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]}".split())
