@@ -37,7 +37,7 @@ def test_the_api(home, share):
     ReplicatedDict.restore("~/backup", "~/restored")
     assert sorted(os.listdir(home)) == ["app", "backup", "restored"]
     assert TLS(cert="~/cert", key="~/key", ca=Path("~/ca")).ca == str(home / "ca")
-    assert completed("~/app", {})["path"] == str(home.resolve() / "app")  # as adapters open it
+    assert completed("~/app", {}).place == str(home.resolve() / "app")  # as adapters open it
     assert not os.listdir()
 
 
