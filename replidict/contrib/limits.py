@@ -62,7 +62,7 @@ def _moving_window(stored: list[tuple[float, int]], expiry: int) -> tuple[float,
 
 def _sliding_window(seen: EntriesRead, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
     previous, current = (seen.get(key, 0) for key in keys)
-    left = expiry - now % expiry
+    left = max(expiry - now % expiry - (time.time() - now), 0.0)  # `now` is from before the read
     return previous, left if previous else 0.0, current, left + expiry
 
 
