@@ -80,7 +80,8 @@ class CoordinationChecks:
         if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list):
             batch = cmd.decode(command)
             assert isinstance(batch, cmd.Batch)
-            if state.sessions[batch.session].used != state.applied_index:
+            session = state.sessions.get(batch.session)  # None if the batch has closed it
+            if session is not None and session.used != state.applied_index:
                 return  # a duplicate, which changed nothing
             for operation, result in zip(batch.operations, outcome.results, strict=False):
                 if isinstance(operation, cmd.Fenced):
