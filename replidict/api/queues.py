@@ -426,7 +426,7 @@ class BaseQueue(Unpicklable, Generic[V]):
             >>> jobs.counts()
             JobCounts(waiting=1, delayed=1, running=0, failed=0)
         """
-        return JobCounts(*self._core.keyspace.ask(CountJobs(pack_text(self._prefix))).job_counts[self._prefix])
+        return JobCounts(*self._core.keyspace.ask(CountJobs(pack_text(self._prefix))).job_counts[""])
 
     def scan(self, state: JobState | None = None, *, after: int = 0, limit: int | None = None) -> list[JobInfo[V]]:
         """Return jobs from this node's copy, sorted by number, without taking them.
@@ -678,7 +678,7 @@ def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, J
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
     own = core.keyspace.full_prefix("")
     counts = sorted(core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout)).job_counts.items())
-    return {prefix.removeprefix(own): JobCounts(*each) for prefix, each in counts if prefix != own}
+    return {prefix: JobCounts(*each) for prefix, each in counts if prefix}
 
 
 def wait_arguments(block: bool, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:

@@ -91,7 +91,8 @@ class CountEntries(_Query, frozen=True, tag=7):
 
 
 class CountJobs(_Query, frozen=True, tag=8):
-    """Count the jobs in each state, for one queue or, with `nested`, for all under this prefix: `job_counts`."""
+    """Count the jobs in each state, for one queue or, with `nested`, for all under this prefix: `job_counts`,
+    by what follows the prefix."""
 
     prefix: bytes
     nested: bool = False
@@ -107,6 +108,14 @@ class Jobs(_Query, frozen=True, tag=9):
 
 
 Query: TypeAlias = Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs
+
+
+def check_texts(query: Query) -> None:
+    """Raise `ValueError` if a field of a query should come from `pack_text`, and does not."""
+    for field in msgspec.structs.astuple(query):
+        if type(field) is bytes:
+            unpack_text(field)
+
 
 NOTHING_BUT_ORDER = Find([])
 """A query whose answer only shows that the node has handled all earlier messages."""

@@ -26,7 +26,7 @@ from math import inf
 
 from replidict.copy.effects import Answer, Row
 from replidict.copy.interfaces import Consensus
-from replidict.copy.queries import Query
+from replidict.copy.queries import Query, encode_query
 from replidict.errors import ReplidictError, raise_copy
 from replidict.machine.coordination import CoordinationState
 
@@ -57,13 +57,18 @@ class Read:
 class QueryRead(Read):
     """A read that the node answers, for a process that doesn't have the keys. Only a `PartialCopy` accepts it."""
 
-    __slots__ = ("linearizable", "query", "result", "rows")
+    __slots__ = ("encoded", "linearizable", "query", "result", "rows")
 
     result: Answer
 
     def __init__(self, done: Callable[[], object], query: Query, linearizable: bool = False) -> None:
+        """Encodes the query in the caller's thread, where an error does not stop the copy."""
         super().__init__(done)
         self.query, self.linearizable = query, linearizable
+        try:
+            self.encoded = encode_query(query)
+        except (ValueError, TypeError, OverflowError) as error:
+            raise ValueError(f"the arguments of this read can't be sent to the node: {error}") from None
         self.rows: list[Row] = []
         """The rows that have arrived ahead of the answer."""
 

@@ -136,9 +136,10 @@ def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
 def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
     under = q.unpack_text(query.prefix)
     if not query.nested:
-        return Answer(job_counts={under: counts_of(copy, under)})
+        return Answer(job_counts={"": counts_of(copy, under)})
     indexes = copy.machine.coordination.queues.indexes.copy()
-    return Answer(job_counts={prefix: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)})
+    counts = {prefix[len(under) :]: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)}
+    return Answer(job_counts=counts)
 
 
 def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:

@@ -185,9 +185,9 @@ class Keyspace:
         if self._copy.copies(full_prefix):
             return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
         behind = None if after is None else pack_text(self.prefix + after)
-        answer = self.ask(Pairs(pack_text(full_prefix), behind, limit, reverse, values))
+        answer = self.ask(Pairs(pack_text(full_prefix), behind, limit, bool(reverse), values))
         pairs: list[tuple[str, Item]] = [(self.decode(row.key), row) for row in answer.rows]
-        return answer.revision, sorted(pairs, key=itemgetter(0), reverse=reverse)
+        return answer.revision, sorted(pairs, key=itemgetter(0), reverse=bool(reverse))
 
     def pairs_with_deadlines(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool

@@ -29,6 +29,8 @@ IN_FLIGHT = 1000
 RECENT_ROWS, RECENT_BYTES = 100, 16 * 1024
 """How many values that were read are remembered for `DictCopy.last_read`, and how large each may be."""
 
+_BARRIER = encode_query(NOTHING_BUT_ORDER)
+
 
 class RemoteReads(Reads):
     """The reads of one process. Any thread may call `submit`. Only the copy's thread may use the rest."""
@@ -74,11 +76,11 @@ class RemoteReads(Reads):
             self.new.popleft()
 
     def _send(self, read: Read) -> None:
-        query, linearizable = (read.query, read.linearizable) if type(read) is QueryRead else (NOTHING_BUT_ORDER, True)
+        query, linearizable = (read.encoded, read.linearizable) if type(read) is QueryRead else (_BARRIER, True)
         number = self._next_number()
         self._sent[number] = read
         self._before_sending()
-        self._link.post(msg.AskQuery(number, encode_query(query), linearizable))
+        self._link.post(msg.AskQuery(number, query, linearizable))
 
     def on_page(self, page: Page) -> None:
         """Keep some rows of an answer."""

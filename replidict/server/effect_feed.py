@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from replidict.copy import effects as fx
 from replidict.copy.calls import is_current
 from replidict.copy.locks import standing_in
-from replidict.copy.queries import Pairs, Query, decode_query, unpack_text
+from replidict.copy.queries import Pairs, Query, check_texts, decode_query, unpack_text
 from replidict.copy.reads import Read
 from replidict.copy.watch_history import Interest, Tap
 from replidict.errors import ReplidictError
@@ -60,7 +60,7 @@ SEARCH_AT_ONCE = 4000
 """How many keys or changes are searched in one go."""
 
 PENDING_MAX = 10_000
-"""A process is disconnected if it has this many unanswered queries or batches."""
+"""A process is disconnected if it has this many queries or batches whose answers it has not been sent."""
 
 RETIMED_MAX = 10_000
 """If a process has not been told of this many new deadlines, it gets all its keys again instead."""
@@ -257,7 +257,7 @@ class EffectFeed:
                 leases.append(operation.lease)
             elif isinstance(operation, cmd.Acquire | cmd.TakeJob):
                 requests[operation.request] = operation.name if isinstance(operation, cmd.Acquire) else None
-        if len(self._sent) >= PENDING_MAX:
+        if len(self._sent) + len(self._outcomes) >= PENDING_MAX:
             raise WireError("protocol", "it sends writes without waiting for the answers")
         self._sent.setdefault(name, (leases, requests))
         self._feeds.of_outcome[name] = self
@@ -578,6 +578,11 @@ class EffectFeed:
     # -- queries ------------------------------------------------------------------------------------------------------
 
     def _queue(self, number: int, query: Query) -> None:
+        try:
+            check_texts(query)
+        except ValueError as error:
+            self._finish(self._failed(number, error))
+            return
         if is_quick(self._machine, query):
             self._quick[number] = query
             self._notify()
@@ -589,8 +594,14 @@ class EffectFeed:
         """Answer a query. Any thread may call this if the query is not quick."""
         try:
             return replace(answer_to(self._node, query), number=number)
-        except (ReplidictError, ValueError) as error:
-            return fx.Answer(number, error=pack(error))
+        except Exception as error:  # noqa: BLE001 -- a read must not stop the node
+            return self._failed(number, error)
+
+    def _failed(self, number: int, error: Exception) -> fx.Answer:
+        if not isinstance(error, ReplidictError | ValueError):
+            logger.exception("%s: could not answer the read of a process", self._node.engine.address)
+            error = ReplidictError("an internal error of the node: see its log")
+        return fx.Answer(number, error=pack(error))
 
     @property
     def _can_scan(self) -> bool:
@@ -615,11 +626,7 @@ class EffectFeed:
 
     def _work(self, number: int, query: Query) -> None:
         """Answer a query in a worker thread."""
-        try:
-            answer = self._answer(number, query)
-        except Exception:
-            logger.exception("%s: could not answer the read of a process", self._node.engine.address)
-            answer = fx.Answer(number, error=pack(ReplidictError("an internal error of the node: see its log")))
+        answer = self._answer(number, query)
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
             self._node.call(partial(self._on_scanned, answer))
 

@@ -9,8 +9,9 @@ import pytest
 
 from replidict import HistoryLost, Options, ReadTimeout, ReplicatedDict, ReplidictError, TransactionConflict
 from replidict.copy.effects import decode_effects
-from replidict.copy.queries import Pairs
+from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
+from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import effect_feed
 from tests.support.aio import in_a_loop
@@ -237,3 +238,24 @@ async def test_a_coroutines_transaction_fetches_keys_without_using_attempts(conn
     assert await a.get("names") == ["alice", None, 1, 2, [("users/1", "alice")]]
     with pytest.raises(ReplidictError, match=r"must read the same keys each time|no node answered"):
         await a.transact(lambda t: t.get(uuid.uuid4().hex), timeout=0.1)
+
+
+def test_odd_arguments_stop_neither_the_node_nor_the_process(node, connect):
+    d = connect(False, timeout=5)
+    for reverse in (1, None):
+        assert d.scan(reverse=reverse) == node.scan(reverse=reverse)
+    odd = d.sub("\ud800")
+    assert odd.queue("jobs/").counts() == (0, 0, 0, 0) and odd.queues() == {}
+    for read in (odd.queue("jobs/").scan, odd.stream("log/").read, odd.stream("log/").follow):
+        with pytest.raises(ValueError, match="can't be sent to the node"):
+            read()
+    assert d["users/1"] == "alice"
+
+
+@pytest.mark.parametrize("query", [Pairs(b"\xff"), Pairs(b"", b"\xff"), Find([b"\xc1"]), Count(b"users/")])
+def test_a_query_that_fails_on_the_node_fails_alone(connect, monkeypatch, query):
+    monkeypatch.setattr(answers, "count_keys", lambda *_: 1 / 0)
+    d = connect(False, timeout=5)
+    with pytest.raises(ReplidictError) as raised:
+        d._core.keyspace.ask(query)
+    assert not isinstance(raised.value, ReadTimeout) and d["users/1"] == "alice"
