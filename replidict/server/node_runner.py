@@ -208,6 +208,7 @@ class NodeRunner(ThreadRunner):
         if self._is_of_parent:  # with gevent, this thread continues in a forked child
             return
         super()._watch()
+        sigterm.check()
         self.node.stuck = self._watchdog.check(self._thread.turns, clock())
         if self._is_released:
             self.node.stuck = None

@@ -114,20 +114,25 @@ def test_the_vote_has_moved_when_close_returns(tmp_path, share):
 
 
 WITHOUT_HANDLER = """
-import sys
-from replidict import ReplicatedDict
-d = ReplicatedDict(sys.argv[1], address=sys.argv[2], discover=sys.argv[2], voter_count=1, timeout=60)
-d["k"] = 1
+import asyncio, ctypes, sys
+from replidict import ReplicatedDict, aio
+arguments = dict(address=sys.argv[2], discover=sys.argv[2], voter_count=1, timeout=60)
+async def open_it(): return await aio.open(sys.argv[1], **arguments)
+opened = asyncio.run(open_it()) if sys.argv[3] == "asyncio" else ReplicatedDict(sys.argv[1], **arguments).aio
+opened.sync["k"] = 1
+if sys.argv[3] == "blocked in C":
+    ctypes.CDLL(None).system(b"read line")
 sys.stdin.read()
 """
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
-def test_the_vote_moves_before_sigterm_kills_a_program(tmp_path):
+@pytest.mark.parametrize("kind", ["plain", "asyncio", *["blocked in C"] * (sys.platform == "linux")])
+def test_the_vote_moves_before_sigterm_kills_a_program(tmp_path, kind):
     old, new = free_addresses(2)
     with (
         subprocess.Popen(
-            [sys.executable, "-c", WITHOUT_HANDLER, tmp_path / "old", old], stdin=subprocess.PIPE
+            [sys.executable, "-c", WITHOUT_HANDLER, tmp_path / "old", old, kind], stdin=subprocess.PIPE
         ) as first,
         ReplicatedDict(tmp_path / "new", address=new, discover=old, voter_count=1, timeout=60) as d,
     ):

@@ -9,7 +9,9 @@ import pytest
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
 
 BEGINNING = """
-import atexit, faulthandler, os, signal, threading
+import atexit, ctypes, faulthandler, os, signal, threading, time
+kill_child = False
+os.register_at_fork(after_in_child=lambda: kill_child and signal.raise_signal(signal.SIGTERM))
 from replidict.runtime import sigterm
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 def say(text): os.write(1, text.encode())
@@ -24,7 +26,19 @@ PROGRAMS = {
     "a fork": ("sigterm.before_kill(work); os.wait() if os.fork() else say(signal.getsignal(15).name)", "SIG_DFLwork"),
     "an earlier handler": ("signal.signal(15, lambda *_: say('own ')); sigterm.before_kill(work)", "own exit"),
     "a handler from C": ("faulthandler.register(15); sigterm.before_kill(work)", "exit"),
-    "a later handler": ("sigterm.before_kill(work); old = signal.signal(15, lambda *given: old(*given))", "exit"),
+    "a later handler": ("sigterm.before_kill(work); old = signal.signal(15, lambda *given: old(*given))", "workexit"),
+    "installed by the main thread": (
+        "t = threading.Thread(target=sigterm.before_kill, args=[work]); t.start(); t.join(); sigterm.install()",
+        "work",
+    ),
+    "a child that is terminated at once": (
+        "sigterm.before_kill(work); kill_child = True; say(str(os.wait()[1])) if os.fork() else say('alive ')",
+        "15work",
+    ),
+    "the default is restored from C": (
+        "sigterm.before_kill(work); ctypes.pythonapi.PyOS_setsig(15, None); sigterm.check(); time.sleep(0.1); say('a')",
+        "a",
+    ),
 }
 
 
