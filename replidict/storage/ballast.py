@@ -24,6 +24,8 @@ NAME = "ballast"
 STEP = 1024 * 1024
 """The smallest ballast, and the unit in which it grows, in bytes."""
 
+BLOCK = 4096
+
 
 def size(directory: Path) -> int:
     """Return how many bytes the ballast in this directory holds. A copy of the file may be sparse, and hold none."""
@@ -44,9 +46,13 @@ def hold(directory: Path, wanted: int) -> int:
         descriptor = os.open(directory / NAME, os.O_RDWR | os.O_CREAT | BINARY, 0o600)
         try:
             os.ftruncate(descriptor, min(held, wanted))
-            # If only a part fits, leave a few blocks for the file system's own records of the file.
-            if (possible := min(wanted, held + shutil.disk_usage(directory).free - 16 * 1024)) > held:
-                allocate(descriptor, possible)
+            # Other programs take whatever is left. But the file system may need a few blocks for its own records.
+            available = held + shutil.disk_usage(directory).free
+            for left in range(0, 5 * BLOCK, BLOCK):
+                with suppress(OSError):
+                    if (possible := min(wanted, available - left)) > held:
+                        allocate(descriptor, possible)
+                    break
         finally:
             os.close(descriptor)
     return size(directory)

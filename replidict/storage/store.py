@@ -481,9 +481,10 @@ class Store:
     def _adjust_ballast(self, file: Path) -> None:
         """Resize the ballast, and find out whether writes need it. Raises `OSError`."""
         free, reserve = directory.reserve_of(file.parent)
-        (pages,) = self._db.execute("PRAGMA page_count").fetchone()
-        promised = 2 * self.table.bytes_behind  # for values that were accepted, but are not in the state table yet
-        self._ballast_bytes = min(reserve, 2 * pages * self._page_bytes) + promised
+        size = self._db.execute("PRAGMA page_count").fetchone()[0] * self._page_bytes
+        # Values that were accepted may not be in the state table yet, or only in the write-ahead log.
+        promised = 2 * self.table.bytes_behind + max(size - file.stat().st_size, 0)
+        self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
         held = ballast.hold(file.parent, self._ballast_bytes)
         self._nearly_full = free - held < reserve + held
 

@@ -11,7 +11,7 @@ from replidict import DiskFull, Options, ReplicatedDict
 from replidict.storage import ballast, state_table
 from replidict.storage.directory import RESERVE
 from replidict.storage.state_table import PIECE_ROWS, Edits
-from tests.support.clusters import wait_until
+from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 from tests.support.storage import small_disk
 
@@ -23,6 +23,12 @@ def fill(disk):
         while True:
             file.write(bytes(1 << 20))
     assert shutil.disk_usage(disk).free == 0
+
+
+def fill_between_writes(disk, d):
+    """The node also writes after it has answered, and its ballast is not held meanwhile."""
+    with standing_still(d):
+        fill(disk)
 
 
 def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
@@ -38,6 +44,17 @@ def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
 
 
 @needs_root
+def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
+    """Otherwise each write on a full disk would cost some of it."""
+    disk = tmp_path / "disk"
+    with small_disk(disk, "4m"):
+        ballast.hold(disk, ballast.STEP)
+        fill(disk)
+        ballast.release(disk)
+        assert ballast.hold(disk, 2 * ballast.STEP) == ballast.STEP
+
+
+@needs_root
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durability):
     """Keys can be read and deleted, also after restarts. Values are accepted again once there is room."""
@@ -45,7 +62,7 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
     with small_disk(disk, "64m"):
         with ReplicatedDict(disk / "n", options=options) as d:
             d.update({number: bytes(1000) for number in range(2000)})
-            fill(disk)  # the values are not in the database file yet
+            fill_between_writes(disk, d)  # the values are not in the database file yet
             del d[0]
         keys = list(range(1, 2000))
         for _ in range(3):
@@ -55,7 +72,7 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
                 with pytest.raises(DiskFull):
                     d["new"] = bytes(1_000_000)
                 for _ in range(30):
-                    fill(disk)
+                    fill_between_writes(disk, d)
                     del d[keys.pop()]
                 assert d.delete_many(keys[::5]) == len(keys[::5])
                 del keys[::5]
