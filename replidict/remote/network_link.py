@@ -200,7 +200,7 @@ class NetworkLink(NodeLink):
 
     @property
     def _ping_interval(self) -> float:
-        """A node may have a thousand idle processes with partial copies. Its reports also show that it is alive."""
+        """A node may have a thousand idle processes with partial copies."""
         return PING_INTERVAL if self.copy.prefixes is None else 2 * PING_INTERVAL
 
     def _ping(self, now: float) -> None:

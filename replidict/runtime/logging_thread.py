@@ -8,7 +8,7 @@ import threading
 import time
 from functools import partialmethod
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.pauses import SLEEP, awake, sleeping, stop_observing
@@ -73,7 +73,7 @@ class LogWriter:
     """The thread that writes the log records of an open dict's threads."""
 
     def __init__(self) -> None:
-        self.lines: SimpleQueue[_Line | None] = SimpleQueue()
+        self.lines: SimpleQueue[_Line | Literal["look again"] | None] = SimpleQueue()
         self.dropped = 0
         # This is not an `OwnThread`, because it runs the program's logging handlers. Handlers may wait for a node, and
         # their own log records must not be queued back to this thread.
@@ -84,6 +84,7 @@ class LogWriter:
         """Start the thread. Raises `RuntimeError` if the system can't start one."""
         self._thread.start()
         _writers.append(self)
+        self.lines.put("look again")
 
     def finish(self) -> None:
         """Tell the thread to exit once it has written the queued lines. Idempotent."""
@@ -92,6 +93,8 @@ class LogWriter:
         except ValueError:
             return
         self.lines.put(None)
+        for observer in _writers[:1]:
+            observer.lines.put("look again")
 
     def join(self) -> None:
         """Wait up to a second for the thread to end. Call `finish` first. Does nothing when called from that thread."""
@@ -115,11 +118,14 @@ class LogWriter:
             self._over.set()
 
     def _next_line(self) -> _Line | None:
-        """Wait for the next line. This thread has nothing else to do meanwhile, so it looks out for pauses."""
+        """Wait for the next line. The oldest of these threads looks out for pauses meanwhile."""
         while True:
-            sleeping()
+            is_observer = _writers[:1] == [self]
+            if is_observer:
+                sleeping()
             try:
-                return self.lines.get(timeout=SLEEP)
+                if (line := self.lines.get(timeout=SLEEP if is_observer else None)) != "look again":
+                    return line
             except Empty:
                 continue
             finally:

@@ -51,6 +51,7 @@ class IncomingConnection(FrameConnection, Protocol):
 
 class _RemoteProcess(Subscriber):
     connection: IncomingConnection
+    sends_pings = True
 
     def __init__(self, connection: IncomingConnection) -> None:
         super().__init__()
@@ -164,6 +165,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
             state, time = engine.state, self._node.cluster_clock.now()
             if (effects := process.effects) is not None:
+                self._send_status(process)
                 effects.report_progress(state.commit_index)
                 self._send_effects_now(process, effects)
             self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied))

@@ -66,6 +66,7 @@ class Subscriber(ABC):
     """A process that keeps a copy of the dict."""
 
     connection: FrameConnection
+    sends_pings = False
 
     def __init__(self) -> None:
         self.release = THIS
@@ -335,9 +336,8 @@ class CopyFeed(ABC, Generic[Served]):
             self._verify(process)
         if process.commands:
             self._pass_on(process)
-        if process.status is not None and not process.connection.full:
-            process.connection.send(process.status)
-            process.status = None
+        if process.status is not None:
+            self._send_status(process)
         if not self._can_feed(process):
             return 0
         if (effects := process.effects) is None:
@@ -347,6 +347,11 @@ class CopyFeed(ABC, Generic[Served]):
         if effects.has_work:
             self._node.engine.needs_replication = True
         return work
+
+    def _send_status(self, process: Served) -> None:
+        if process.status is not None and not process.connection.full:
+            process.connection.send(process.status)
+            process.status = None
 
     def _is_idle(self, process: Served) -> bool:
         """Whether steps may skip a process until something concerns it, or its connection has room again."""
@@ -391,7 +396,8 @@ class CopyFeed(ABC, Generic[Served]):
         unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for, node.loaded_at
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
-        is_for_all = told != self._reported or now >= self._report_at
+        is_news = told != self._reported
+        is_for_all = is_news or now >= self._report_at
         if not is_for_all and expired in (0, self._expired):
             return
         self._expired = expired
@@ -425,6 +431,11 @@ class CopyFeed(ABC, Generic[Served]):
         # Only full copies hide expired keys, and they are always due.
         to = self._processes.values() if is_for_all else [each for each in self._due.values() if each.effects is None]
         self._announce(report, to)
+        for process in to:
+            # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
+            if process.effects is not None and (is_news or not process.sends_pings):
+                process.effects.report_progress()
+                self._visit(process)
 
     def _reported_status(self) -> Status:
         return self._node.status()
@@ -433,9 +444,6 @@ class CopyFeed(ABC, Generic[Served]):
         self._status = msg.encode(report)
         for process in processes:
             process.status = self._status
-            if process.effects is not None:
-                process.effects.report_progress()
-                self._visit(process)
 
     def _send_log(self, process: Served) -> None:
         """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
