@@ -200,9 +200,9 @@ class DictCore(Generic[K, V]):
         """Return a core for an event loop: its plain reads raise an error if they would need the node."""
         return self.view(self.keyspace.asking_with(_refuse), self.codec)
 
-    def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
-        """Return the holders of one lock, or of all locks."""
-        return infos_of(self.keyspace.ask(queries.Holders(name)).holders, self.copy.cluster_clock.now())
+    def lock_infos(self, name: str | None = None, seconds: float | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of one lock, or of all locks. `seconds` defaults to the dict's timeout."""
+        return infos_of(self.keyspace.ask(queries.Holders(name), seconds).holders, self.copy.cluster_clock.now())
 
 
 def _refuse(query: queries.Query, seconds: float | None = None) -> NoReturn:

@@ -8,10 +8,10 @@ from typing import Any
 
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
+from replidict.copy.queries import Jobs
 from replidict.copy.statistics import Recent
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
-from replidict.operations.entries import jobs_of
 from replidict.operations.value_codec import Typing
 from replidict.options import Options
 from replidict.server.node_runner import NodeRunner
@@ -89,7 +89,8 @@ def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, 
     return core_of(d).keyspace.keys(prefix, after, limit)
 
 
-def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int) -> list[JobRecord]:
+def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: float) -> list[JobRecord]:
     """Return the first failed jobs of a queue. Unlike `Queue.scan`, this does not decode their values."""
-    core = core_of(d)
-    return [job for job, _ in jobs_of(core.copy, core.keyspace.full_prefix(prefix), "failed", limit=limit)]
+    keyspace = core_of(d).keyspace
+    rows = keyspace.ask(Jobs(keyspace.full_prefix(prefix), "failed", 0, limit, values=False), seconds).rows
+    return [row.job for row in rows if row.job is not None]

@@ -105,6 +105,7 @@ class Jobs(_Query, frozen=True, tag=9):
     state: JobState | None
     after: int
     limit: int | None
+    values: bool = True
 
 
 Query: TypeAlias = Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs

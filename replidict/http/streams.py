@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch
-from replidict.api.internals import disk_bytes_of, failed_jobs_of, recent_of, runs_node
+from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
@@ -179,6 +179,9 @@ GLANCE = 0.2
 WITHIN = 10.0
 """How long a query may take, in seconds."""
 
+READ_WITHIN = 1.0
+"""How long to wait for the locks or the queues, in seconds. Without them, the page still shows an outage."""
+
 MAX_LOCKS = 200
 """The maximum number of locks that the page lists. `Status.locks` says how many there are in total."""
 
@@ -252,7 +255,7 @@ class Live:
         """Return the data of the status page as one event."""
         locks: tuple[LockInfo, ...] = ()
         with contextlib.suppress(ReplidictError):  # if the node has stopped, the status below says so
-            locks = self._dict.locks()[:MAX_LOCKS]
+            locks = core_of(self._dict).lock_infos(seconds=READ_WITHIN)[:MAX_LOCKS]
         shown = {
             "now": time.time(),
             "release": __version__,
@@ -271,12 +274,12 @@ class Live:
         queues: dict[str, JobCounts] = {}
         failed: list[dict[str, object]] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
-            queues = self._dict.queues(timeout=0)
+            queues = self._dict.queues(timeout=READ_WITHIN)
             for prefix, counts in queues.items():
                 if limit := min(counts.failed, MAX_FAILED_PER_QUEUE, MAX_FAILED - len(failed)):
                     failed += [
                         {"prefix": prefix, "number": job.number, "attempts": job.attempts, "error": job.error}
-                        for job in failed_jobs_of(self._dict, prefix, limit)
+                        for job in failed_jobs_of(self._dict, prefix, limit, READ_WITHIN)
                     ]
         return {
             "queues": [{"prefix": prefix, **queues[prefix]._asdict()} for prefix in list(queues)[:MAX_QUEUES]],

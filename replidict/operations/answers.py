@@ -144,7 +144,7 @@ def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
 
 def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:
     jobs = jobs_of(copy, query.prefix, query.state, query.after, query.limit)
-    return Answer(rows=[row_of(copy.machine, item, job=job) for job, item in jobs])
+    return Answer(rows=[row_of(copy.machine, item, query.values, job) for job, item in jobs])
 
 
 _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {

@@ -14,10 +14,11 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
+from replidict import ReplicatedDict
 from replidict.http import asgi, streams
 from replidict.http.streams import Live
 from replidict.runtime import threads
-from tests.support.clusters import Dict, cluster, leader_of, wait_until
+from tests.support.clusters import Dict, cluster, credentials, leader_of, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving
 from tests.support.http import client as client
@@ -191,3 +192,22 @@ def test_mounted_in_another_application(d: Dict, monkeypatch: pytest.MonkeyPatch
     assert 'route="/page/{file}"' in figures
     assert client.get("/other").text == "Not Found"
     assert d["c"] == "new"
+
+
+def test_a_dict_without_a_copy_shows_its_locks_and_queues_and_an_outage(tmp_path: Path) -> None:
+    with (
+        cluster(tmp_path, 1) as (node,),
+        ReplicatedDict.connect(str(node.status().address), copy=False, timeout=60, **credentials()) as d,
+        serving(d) as (port, _),
+        EventSource(port, path="/live") as source,
+    ):
+        jobs = node.queue("mail/", max_attempts=1)
+        jobs.put("hello")
+        with pytest.raises(ZeroDivisionError), jobs.get():
+            _ = 1 / 0
+        with node.lock("backup"):
+            wait_until(
+                lambda: bool((shown := source.message())["locks"] and shown["failed_jobs"]), "both are shown", 30
+            )
+        node.close()
+        wait_until(lambda: source.message()["status"]["leader"] is None, "the outage is shown", 30)
