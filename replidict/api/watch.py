@@ -21,6 +21,7 @@ from replidict.errors import (
     ClosedError,
     DecodingError,
     HistoryLost,
+    ReadTimeout,
     ReplidictError,
     brief,
     raise_copy,
@@ -310,6 +311,16 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                     raise
                 self.wants_state = True
 
+    def start_now(self, waiter: Waiter) -> Steps[None]:
+        """Wait until the node of a partial copy knows this watch, which the caller has not got yet. The copy's revision
+        may be as old as its last ping. If the node has dropped the changes since then, the watch begins after them."""
+        copy = self._copy
+        if copy.prefixes is None or self.wants_state or in_node_thread() or copy.status().leader is None:
+            return
+        with suppress(ReadTimeout, HistoryLost):
+            yield from waiter.ask(NOTHING_BUT_ORDER, ANSWER_TIME)
+            self.cursor.restart(max(self.cursor.revision, self.cursor.history.oldest))
+
     def _on_data(self) -> None:
         self._awaits_data = False
         self._wake()
@@ -493,7 +504,9 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
         super().__init__(core, ThreadWaiter(core.copy))
         self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
-            if after is not None:
+            if after is None:
+                core.run(self._reader.start_now)
+            else:
                 core.run(self._reader.check_start, core.timeout)
             # If the data has not arrived by the deadline, `next` takes the snapshot.
             deadline = core.copy.clock() + core.timeout

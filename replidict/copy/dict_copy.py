@@ -353,7 +353,7 @@ class DictCopy(ABC):
         continue."""
         self.read_only = error = StorageError(why)
         self.proposals.stop(error)
-        self.reads.stop(error)
+        self.reads.become_read_only(error)
         self.leases.stop(why)
 
     def withhold_copy(self) -> None:

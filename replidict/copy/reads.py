@@ -190,6 +190,10 @@ class Reads:
             (later if clock.is_due(read.cluster_ms) and not read.abandoned else ready).append(read)
         return ready, later
 
+    def become_read_only(self, error: ReplidictError) -> None:
+        """Fail all linearizable reads from now on, because the node's files were lost."""
+        self.stop(error)
+
     def stop(self, failure: ReplidictError) -> None:
         """Fail all reads, because the node has stopped."""
         self._failure = failure

@@ -416,7 +416,7 @@ class RaftNode(DictCopy, EngineListener):
     def idle_until(self) -> float:
         engine = self.engine
         if self.read_only is not None:
-            busy = self._calls or engine.needs_full_step
+            busy = self._calls or engine.needs_full_step or engine.needs_replication
             return -inf if busy else min(self._timers_due, engine.transport.due)
         self._full_step_due = due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
         if (

@@ -82,6 +82,11 @@ class PartialCopy(RemoteCopy):
         self._series: set[str] = set()
         self._standing_in_machine, self.locks.standing_of = self.locks.standing_of, self._standing_of
 
+    @override
+    def restart_after_fork(self, wake: Callable[[], None]) -> None:
+        self._watches.abandon()
+        super().restart_after_fork(wake)
+
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     @override
@@ -107,6 +112,8 @@ class PartialCopy(RemoteCopy):
 
     @override
     def pin(self, key: bytes) -> Callable[[], object]:
+        if self.prefixes is None:
+            return super().pin(key)
         number = self._next_number()
         self._pins[number] = key
         self._new_pins.append(number)
@@ -195,7 +202,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def idle_until(self) -> float:
-        return -inf if self._must_subscribe and self.read_only is None else super().idle_until()
+        return -inf if self._must_subscribe else super().idle_until()
 
     @override
     def _hide_expired(self) -> bool:
@@ -242,6 +249,8 @@ class PartialCopy(RemoteCopy):
             msg.EFFECTS_LEVEL,
         )
         self.prefixes, self.reads.asks_node = None, False
+        if self.read_only is not None:
+            self.reads.become_read_only(self.read_only)
 
     def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
         machine, before = self.machine, self._progress

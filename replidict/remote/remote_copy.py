@@ -156,7 +156,7 @@ class RemoteCopy(DictCopy):
                 self.locks.step()
                 self.leases.step()
                 self.proposals.step()
-                self.reads.step()
+            self.reads.step()
             self.reads.ahead = self._hide_expired()
             self.reads.release()
             self.history.wake()
@@ -178,7 +178,7 @@ class RemoteCopy(DictCopy):
     @override
     def idle_until(self) -> float:
         if self.read_only is not None:
-            return -inf if self._calls else inf
+            return -inf if self._calls or self.reads.waiting else inf
         if self.proposals.waiting or self.reads.waiting or self.leases.changed or self._calls:
             return -inf
         return min(self.link.due, self.reads.next_deadline(), self.leases.due)

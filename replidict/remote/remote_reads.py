@@ -121,6 +121,12 @@ class RemoteReads(Reads):
             self.new.appendleft(read)
 
     @override
+    def become_read_only(self, error: ReplidictError) -> None:
+        """The node still answers plain reads, and refuses the others itself."""
+        if not self.asks_node:
+            super().become_read_only(error)
+
+    @override
     def stop(self, failure: ReplidictError) -> None:
         self.on_disconnected()
         super().stop(failure)

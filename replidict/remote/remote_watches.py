@@ -5,6 +5,8 @@ Rules:
 1. Once the node has confirmed a watch, every update has all its changes. So the watch has reached the revision of the
    connection's last update, without being told.
 2. After reconnecting, a watch continues after the revision that it had reached.
+3. A watch keeps no changes that its reader has passed. The limits of its history don't count the changes with which it
+   catches up, because the node's history may be longer.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing_extensions import override
 
 from replidict.copy.effects import WatchEvent, Watching
 from replidict.copy.queries import pack_text
-from replidict.copy.watch_history import Cursor, History, Interest, lost_history
+from replidict.copy.watch_history import CHANGE_BYTES, PIECE_BYTES, Cursor, History, Interest, lost_history
 from replidict.errors import HistoryLost
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
@@ -43,6 +45,7 @@ class _WatchHistory(History):
         self.reached = _Reached(after)
         super().__init__(machine, options.history_entries, options.history_bytes)
         self.oldest = self.after = after
+        self._options = options
         self._lost_on_node = -1, 0  # `oldest` after the node last lacked changes, and where its own history began
 
     @property
@@ -55,6 +58,17 @@ class _WatchHistory(History):
         """Only `reached` moves the watch on."""
 
     newest = announced
+
+    def add(self, events: tuple[WatchEvent, ...], is_catching_up: bool) -> None:
+        """Keep the changes of an update (rule 3)."""
+        passed = self.cursor.revision  # if this is from another cluster, the cursor will go back
+        while self._first < self.end and self.piece(self._first)[-1].revision <= passed <= self.announced:
+            self._drop_first()
+        if is_catching_up:
+            size = sum(PIECE_BYTES + CHANGE_BYTES + len(each.key) + len(each.previous or b"") for each in events)
+            self._most_entries = max(self._most_entries, self._options.history_entries + len(events))
+            self._most_bytes = max(self._most_bytes, self._options.history_bytes + size)
+        self.keep(events)
 
     def skip_to(self, revision: int, oldest: int) -> None:
         """Drop everything, because the node's history begins after `oldest`. It sends the changes after `revision`."""
@@ -123,7 +137,7 @@ class RemoteWatches:
         """Apply an update. The events come first, so that no cursor moves on to `revision` without them."""
         for number, of_watch in groupby(events, attrgetter("watch")):
             if (history := self._histories.get(number)) is not None:
-                history.keep(tuple(of_watch))
+                history.add(tuple(of_watch), is_catching_up=history.reached is not self._reached)
                 self._changed.append(history)
         for each in confirmed:
             if (history := self._histories.get(each.watch)) is not None and each.oldest is not None:
@@ -139,6 +153,11 @@ class RemoteWatches:
         self._reached = _Reached(0)
         for history in list(self._histories.values()):
             history.is_described = False
+
+    def abandon(self) -> None:
+        """Mark all watches as closed, in a forked child."""
+        for history in list(self._histories.values()):
+            history.cursor.closed = True
 
     def wake(self) -> None:
         """Wake the readers for which there are new changes."""

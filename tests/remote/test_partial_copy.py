@@ -1,13 +1,25 @@
 """What is special about a process that copies only some keys. The tests in `tests/api` show that the rest is alike."""
 
 import asyncio
+import os
+import shutil
+import sys
 import time
 import uuid
+import warnings
 from contextlib import ExitStack, closing
 
 import pytest
 
-from replidict import HistoryLost, Options, ReadTimeout, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict import (
+    HistoryLost,
+    Options,
+    ReadTimeout,
+    ReplicatedDict,
+    ReplidictError,
+    StorageError,
+    TransactionConflict,
+)
 from replidict.copy.effects import decode_effects
 from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
@@ -15,8 +27,10 @@ from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import effect_feed
 from tests.support.aio import in_a_loop
-from tests.support.clusters import QUICK, credentials, free_addresses, standing_still, wait_until
+from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
+
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no share=True")
 
 
 @pytest.fixture
@@ -259,3 +273,69 @@ def test_a_query_that_fails_on_the_node_fails_alone(connect, monkeypatch, query)
     with pytest.raises(ReplidictError) as raised:
         d._core.keyspace.ask(query)
     assert not isinstance(raised.value, ReadTimeout) and d["users/1"] == "alice"
+
+
+@ONLY_POSIX
+def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
+    data = {f"key {number}": bytes(100_000) for number in range(10)}
+    with alone(tmp_path / "d", "attached-none", timeout=10) as d:
+        d.update(data)
+        shutil.rmtree(tmp_path / "d")
+        wait_until(lambda: d.status().read_only is not None, "it has noticed")
+        assert d["key 1"] == data["key 1"] and d.snapshot() == data
+        for call in (d.barrier, lambda: d.get("key 1", linearizable=True), lambda: d.set("key 1", 2)):
+            with pytest.raises(StorageError, match="was removed or renamed"):
+                call()
+
+
+def test_a_new_watch_does_not_need_the_changes_since_the_last_ping(tmp_path, monkeypatch):
+    monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)
+    with (
+        alone(tmp_path / "d", "connected-none", options=Options(history_entries=5), timeout=60) as d,
+        ReplicatedDict.connect(d.status().address, timeout=60, **credentials()) as other,
+    ):
+        for number in range(3):
+            other.update(dict.fromkeys(range(10), number))
+            with d.watch("flag") as watch:
+                other["flag"] = number
+                assert watch.next(60).events[0].value == number
+
+
+def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
+    after = node.revision
+    for number in range(20):
+        node["users/1"] = number
+    few = Options(history_entries=5, history_bytes=1000)
+    with (
+        ReplicatedDict.connect(address, copy=False, options=few, timeout=60, **credentials()) as d,
+        d.watch("users/1", after=after) as watch,
+    ):
+        assert [watch.next(60).events[0].value for _ in range(20)] == [*range(20)]
+
+
+def test_a_watch_does_not_keep_the_values_that_it_has_returned(node, connect):
+    with connect(False).watch(prefix="users/") as watch:
+        for number in range(10):
+            node[f"users/{number}"] = number
+            assert watch.next(60).events[0].value == number
+        history = watch._reader.cursor.history
+        assert sum(len(history.piece(number)) for number in range(history.end)) == 1
+
+
+@ONLY_POSIX
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("kind", ["attached-part", "connected-part"])
+def test_a_forked_child_copies_the_same_keys_and_drops_the_watches_quietly(tmp_path, kind):
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=60) as d:
+        d.update({"a": 1, "b": 2})
+        watches = [d.watch("b")]
+        if (child := os.fork()) == 0:
+            try:
+                with warnings.catch_warnings(record=True, action="always") as warned:
+                    watches.clear()
+                d["b"] = d["a"], d["b"], list(copy_of(d).machine.items), len(warned)
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        with watches[0] as watch:
+            assert watch.next(60).events[0].value == (1, 2, ["a"], 0)
