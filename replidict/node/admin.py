@@ -6,6 +6,8 @@ Rules:
    is safe: if the change was already made, that is not an error.
 2. `NotCommitted` means that the change was certainly not made. If an answer was lost, or this node stops while it waits
    for one, the error is `OutcomeUnknown`. A node that removes itself stops as well, but then the call returns normally.
+3. Members may have moved while this node had no leader, so an address is looked up for each request. Once a request may
+   have had an effect, the member is fixed: after its removal, the address might stand for another one.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from replidict.status import Member
 
 RETRY_PAUSE = 0.02  # how long to wait before a request is retried, in seconds
 REPORT_WITHIN = 2.0  # how long `members` waits for the leader's report on the members, in election timeouts
+NO_LEADER = "no leader could be reached"
 
 Answered = TypeVar("Answered")
 
@@ -52,19 +55,22 @@ class ClusterAdmin:
         """Add or remove a member, and wait until the change is committed. If that fails, the error says why."""
         if isinstance(change, AddMember):
             self._check(change.address)
-        if isinstance(change, RemoveMember) or change.node_id is None:  # the leader names a node that asks to join
-            change = replace(change, address=self._name_at(change.address))
         self._repeat(change, seconds, lambda verdict, lost: verdict == "done" or (verdict == "absent" and lost))
 
-    def _name_at(self, address: str) -> str:
-        """Return the name of the member at this address, or the address if there is none. Raises `ReplidictError` if
-        the leader would take that address for a member that has moved."""
-        state = self._node.engine.state
+    def _with_name(self, change: Change) -> Change | None:
+        """Return the change with the name of the member at its address, if there is one. Returns None if the leader has
+        yet to report where the members are. Raises `ReplidictError` if the leader would take the address for a member
+        that has moved."""
+        state, address = self._node.engine.state, change.address
+        if address is None or _is_join(change):  # the leader names a node that asks to join
+            return change
+        if not state.is_leader and (state.leading_peer is None or state.leading_peer.report is None):
+            return None
         if (name := state.member_at(address)) is not None:
-            return name
+            return replace(change, address=name)
         if (moved := state.shown().get(address)) is not None:
             raise ReplidictError(f"{address} is not a member: the member that was there has moved to {moved}")
-        return address
+        return change
 
     def _check(self, address: str) -> None:
         """Raise an error if this node would be unable to connect to a member at this address."""
@@ -85,24 +91,30 @@ class ClusterAdmin:
         """Transfer leadership to the member `to`, or to any other voter if `to` is None, and wait until this node knows
         the new leader. If that fails, the error says why."""
         state = self._node.engine.state
-        to = None if to is None else self._name_at(to)
         before = state.leader
 
         def handed_over(verdict: Verdict, lost: bool) -> bool:
             nonlocal before
             before = before or state.leader
-            return state.leader is not None and (state.leader == to if to else state.leader != before)
+            return state.leader is not None and (state.leader == state.member_at(to) if to else state.leader != before)
 
         self._repeat(TransferTo(to), seconds, handed_over)
 
     def _repeat(self, change: Change, seconds: float, made: Callable[[Verdict, bool], bool]) -> None:
         """Retry the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
-        deadline, lost, why = clock() + seconds, False, "no leader could be reached"
-        answer = None
+        deadline, lost, why = clock() + seconds, False, NO_LEADER
+        answer = named = None
+
+        def request() -> Change | None:
+            nonlocal named
+            if named is None or not lost:  # rule 3
+                named = self._with_name(change)
+            return named
+
         self._check_running()
         while True:
-            answer = self._ask_leader(change, deadline, lost, answer)
+            answer = self._ask_leader(change, request, deadline, lost, answer)
             verdict, why = answer or ("lost", why)
             lost = lost or verdict in ("lost", "done")
             if made(verdict, lost):
@@ -130,27 +142,35 @@ class ClusterAdmin:
 
     def _explain(self, change: Change, why: str) -> str:
         """Return the text of an error, with the members' addresses in place of their names."""
-        text = f"{_named(change)}: {why}"
-        is_join = isinstance(change, AddMember) and change.node_id is not None  # it gives an address, not a name
-        return text if is_join else self._node.engine.state.with_addresses(text)
+        # The answer to a node that asks to join is about an address, not a name.
+        return f"{_named(change)}: {why if _is_join(change) else self._node.engine.state.with_addresses(why)}"
 
     def _ask_leader(
-        self, change: Change, deadline: float, lost: bool, previous: tuple[Verdict, str] | None
+        self,
+        change: Change,
+        request: Callable[[], Change | None],
+        deadline: float,
+        lost: bool,
+        previous: tuple[Verdict, str] | None,
     ) -> tuple[Verdict, str] | None:
-        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `lost` says
-        whether an earlier request may have had an effect (rule 2). If no time is left to ask again, the `previous`
-        answer is returned, because it tells the user more than a timeout would."""
+        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `request`
+        returns what to send for `change`, or None to wait for a leader. `lost` says whether an earlier request may have
+        had an effect (rule 2). If no time is left to ask again, the `previous` answer is returned, because it tells the
+        user more than a timeout would."""
         engine, begun = self._node.engine, False
 
         def ask(answer: Callable[[tuple[Verdict, str]], None]) -> None:
             nonlocal begun
             begun = True
-            engine.reconfiguration.ask(change, lambda verdict, why: answer((verdict, why)))
+            if (named := request()) is None:
+                answer(("later", NO_LEADER))
+            else:
+                engine.reconfiguration.ask(named, lambda verdict, why: answer((verdict, why)))
 
         try:
             return self._ask(ask, deadline)
         except ClosedError as error:
-            leaves = isinstance(change, RemoveMember) and change.address == engine.state.address
+            leaves = isinstance(change, RemoveMember) and engine.state.member_at(change.address) == engine.state.address
             if leaves and isinstance(error, RemovedError):
                 return "done", ""
             if not begun and not lost:
@@ -244,6 +264,10 @@ class ClusterAdmin:
             return answers[0]
         self._check_running()
         return None
+
+
+def _is_join(change: Change) -> bool:
+    return isinstance(change, AddMember) and change.node_id is not None
 
 
 def _named(change: Change) -> str:

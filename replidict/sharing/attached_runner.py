@@ -196,6 +196,11 @@ class AttachedRunner(RemoteRunner):
         wanted = self._settings
         if wanted is not None:
             if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
+                if wanted.discover is not None and reply.address != NO_NETWORK:
+                    raise ValueError(
+                        f"{self.path}: the node of this shared dict is running at {reply.address}, not at "
+                        f"{wanted.address}. To move it, stop all programs that share the dict, then start them"
+                    )
                 raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
             if reply.alone:
                 if len(wanted.founders) > 1:

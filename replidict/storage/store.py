@@ -199,10 +199,13 @@ class Store:
     def may_move(self) -> bool:
         """Whether the other members will recognize this node at another address. A cluster that this release has
         founded needs a moment to raise its level, and its founders need not wait for that. Neither need a node that has
-        joined, but has yet to learn the level."""
+        joined, but has yet to learn the level. The first node of a restored or recovered cluster need not have run with
+        `discover`, because it has no peers."""
         if self.promises is not None:
             return True
-        is_known = self.members.autopilot is not None and self.identity.node_id in self.members.known_ids()
+        members = self.members
+        is_alone = len(members.voters) == 1 and not members.learners
+        is_known = (is_alone or members.autopilot is not None) and self.identity.node_id in members.known_ids()
         has_seen_level = 0 < self.joined_at <= self.log.last_index
         return is_known and (self.format.level >= MOVING_LEVEL or not (self.pins.met_older or has_seen_level))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -72,6 +73,56 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     for command in (["inspect"], ["inspect", "--json"], ["recover", "--yes"]):
         printed = run(*command, str(found.path)).stdout
         assert b in printed and a not in printed
+
+
+@pytest.mark.parametrize("call", ["remove_peer", "transfer_leadership"])
+def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_then(machines, call):
+    """The first node to come back can't know yet that the other two have swapped."""
+    a, b, c = free_addresses(3)
+    machines.start_at([a, b, c])
+    machines.nodes[0]["key"] = "value"
+    for d in machines.nodes.values():
+        d.close()
+    first = machines.open(0, a)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(getattr(first, call), c)
+        machines.open(1, c)
+        machines.open(2, b)
+        waiting.result()
+    if call == "remove_peer":
+        wait_until(lambda: c not in first.status().peers, "the node that is at that address now has left")
+        assert first.status().peers == (b,)
+    else:
+        assert first.status().leader == c
+
+
+@pytest.mark.parametrize("command", ["restore", "recover"])
+def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address(machines, command):
+    """The command often runs in another container than the node, whose address is not known before it starts."""
+    old, new = free_addresses(2)
+    how = {"voter_count": 1, **credentials()}
+    with ReplicatedDict(machines.root / "recover", address=old, discover=[old], **how) as d:
+        d["key"] = "value"
+        d.backup(machines.root / "backup")
+    path = machines.root / command
+    arguments = [machines.root / "backup", path, "--address", old] if command == "restore" else [path, "--yes"]
+    assert run(command, *map(str, arguments)).returncode == 0
+    with (
+        ReplicatedDict(path, address=new, discover=[new], **how) as first,
+        ReplicatedDict(machines.root / "second", address=old, discover=[new], **how) as second,
+    ):
+        assert second.get("key", linearizable=True) == "value"
+        assert {each.address: each.is_leader for each in first.members()} == {new: True, old: False}
+
+
+def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
+    """A program that is too early is told so."""
+    old, new = free_addresses(2)
+    how = {"voter_count": 1, "discover": [old], "share": True, **credentials()}
+    with ReplicatedDict(tmp_path, address=old, **how) as d:
+        d["key"] = "value"
+        with pytest.raises(ValueError, match=f"is running at {old}, not at {new}.*stop all programs"):
+            ReplicatedDict(tmp_path, address=new, **how)
 
 
 def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
