@@ -178,6 +178,9 @@ class Discovery(HelperThread):
         """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
         current members: all that this node knows may have moved, or have been replaced."""
         engine, own = self._node.engine, self._node.store.identity.cluster_id
+        if client.node_id == self._node.store.identity.node_id and client.node_address != self._address:
+            # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
+            return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
         if _is_other(client.cluster_id, self._node) and client.level >= MOVING_LEVEL:
             self._fetch_notices(client)
         other = (

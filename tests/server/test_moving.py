@@ -191,3 +191,18 @@ def test_a_copy_is_refused_and_is_not_called_damaged(machines):
     assert found.damage is None and old in found.refused_copy
     with ReplicatedDict(machines.root / "original", address=new, **how) as original:
         assert original.get("key", linearizable=True) == "value"
+
+
+def test_copies_of_a_lone_member_report_each_other_as_a_second_cluster(machines):
+    """As when a restored directory is copied to every machine. No peer is there to refuse one of them."""
+    old, a, b = free_addresses(3)
+    how = {"voter_count": 1, **credentials()}
+    with ReplicatedDict(machines.root / "a", address=old, discover=[old], **how) as d:
+        d["key"] = "value"
+    shutil.copytree(machines.root / "a", machines.root / "b")
+    with (
+        ReplicatedDict(machines.root / "a", address=a, discover=[a, b], **how) as first,
+        ReplicatedDict(machines.root / "b", address=b, discover=[a, b], **how) as second,
+    ):
+        wait_until(lambda: first.status().other_cluster == (b,), "the first has noticed")
+        wait_until(lambda: second.status().other_cluster == (a,), "the second has noticed")
