@@ -59,6 +59,9 @@ def summary(results: list[Result], elapsed: float) -> str:
         f"{sum(faults.values()):,} faults: " + ", ".join(f"{count:,} {kind}" for kind, count in faults.most_common()),
         f"{cpu:.0f} s of CPU ({cpu / max(len(results), 1):.2f} s a seed), {elapsed:.0f} s in all",
     ]
+    if any(result.connected for result in results):
+        checked = f"{counts['queries']:,} plain reads through a node, {counts['watched']:,} changes watched"
+        lines.insert(2, f"connected processes: {checked}, {counts['granted']:,} locks granted")
     return "\n".join(lines)
 
 
@@ -70,7 +73,9 @@ def show(result: Result, lines: int) -> str:
             "",
             f"seed {result.seed} on {result.nodes} nodes: {result.violation}",
             f"again: python -m tests.simulator --start {result.seed} --seeds 1 --nodes {result.nodes} "
-            f"--{'' if result.changing else 'no-'}changing --seconds {result.seconds:g}",
+            f"--{'' if result.changing else 'no-'}changing --seconds {result.seconds:g}"
+            + " --connected"
+            * result.connected,
         ]
     )
 
@@ -88,7 +93,8 @@ def find(mutant: Mutant, first: int | None = None) -> tuple[str, int | None]:
                 return f"story: {mutant.scenario.__name__.replace('_', ' ')} ({violation.invariant})", 0
         return "nothing", None
     for seed in [*([] if first is None else [first]), *range(mutant.within)]:
-        result = simulate(seed, changing=mutant.changing, without=mutant.name)
+        settings = {"connected": True, "nodes": 3, "seconds": 20.0} if mutant.connected else {}
+        result = simulate(seed, changing=mutant.changing, without=mutant.name, **settings)
         if result.violation is not None:
             if BROKEN.search(result.violation.what):
                 raise RuntimeError(
@@ -123,6 +129,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--changing", action=argparse.BooleanOptionalAction, help="change the members, or not; by default the seed says"
     )
+    parser.add_argument("--connected", action="store_true", help="put the clients in connected processes")
     parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds a seed")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--budget", type=float, help="stop after so many seconds of real time")
@@ -141,7 +148,7 @@ def main(arguments: list[str] | None = None) -> int:
     results: list[Result] = []
     settings = {
         "nodes": options.nodes, "changing": options.changing, "seconds": options.seconds, "without": options.without,
-        "keep_trace": None if options.whole_trace else 400,
+        "keep_trace": None if options.whole_trace else 400, "connected": options.connected,
     }  # fmt: skip
     for result in run_seeds(range(options.start, options.start + options.seeds), options.jobs, **settings):
         results.append(result)

@@ -132,11 +132,10 @@ class StateChecks:
         position = bisect_right(self._logs.commit_times, since - 1e-6)
         index = self._logs.commit_indices[position - 1] if position else 0
         if index > applied:
-            assert machine.node is not None
             raise Violation(
                 "freshness",
-                f"{machine.address}, {machine.node.engine.state.role.name.lower()}, believes to know everything up to "
-                f"{since:.4f}, when {index} was committed; it has applied {applied}",
+                f"{machine.address} believes to know everything up to {since:.4f}, when {index} was committed; it has "
+                f"applied {applied}",
             )
 
     def acknowledged(self, machine: Machine, marker: str, result: Any) -> None:

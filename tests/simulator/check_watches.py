@@ -32,6 +32,18 @@ class WatchChecks:
     def __init__(self) -> None:
         self.truth: list[list[Told]] = [[]]
         self._items: dict[Hashable, tuple[bytes, bytes]] = {}
+        self._contents: list[dict[Hashable, bytes]] = [{}]
+
+    def content_at(self, revision: int) -> dict[Hashable, bytes]:
+        """Return the encoded values that the dict had at a revision, in the dict's order."""
+        for changes in self.truth[len(self._contents) : revision + 1]:
+            self._contents.append(content := dict(self._contents[-1]))
+            for _, key, value, _ in changes:
+                if value is None:
+                    del content[canonical_key(key)]
+                else:
+                    content[canonical_key(key)] = value
+        return self._contents[revision]
 
     def applied(self, machine: Machine, command: bytes, outcome: Outcome) -> None:
         """Called when an entry is applied for the first time on any node."""

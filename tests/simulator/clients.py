@@ -12,7 +12,7 @@ Rules:
 from __future__ import annotations
 
 import random
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -24,7 +24,7 @@ from replidict.copy.reads import Read
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
-from replidict.machine.outcomes import Refusal
+from replidict.machine.outcomes import Item, Refusal
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_states import marker_of
@@ -133,6 +133,11 @@ class Client:
     def stop(self) -> None:
         """Start no more operations."""
         self._stopped = True
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the client waits for no operation."""
+        return self._present is None
 
     def _next(self, delay: float) -> None:
         if not self._stopped:
@@ -301,11 +306,19 @@ class Client:
     def read(self, kind: str, key: Hashable) -> Call:
         machine = self._machine
         call = Call(self.name, machine, machine.incarnation, machine.time, kind, None if kind != "get" else key)
-        call.read = Read(partial(self._released, call))
+        call.read = self._new_read(call, partial(self._released, call))
         self._submit(call)
         assert machine.node is not None
         machine.node.reads.submit(call.read)
         return call
+
+    def _new_read(self, call: Call, done: Callable[[], object]) -> Read:
+        return Read(done)
+
+    def _items_for(self, call: Call) -> Mapping[Hashable, Item]:
+        """Return the items that a read sees, once it is answered."""
+        assert call.machine.node is not None
+        return call.machine.node.machine.items
 
     def _released(self, call: Call) -> None:
         read = call.read
@@ -320,9 +333,7 @@ class Client:
             return
         call.answered = True
         self._history.told.reads += 1
-        node = call.machine.node
-        assert node is not None
-        items = node.machine.items
+        items = self._items_for(call)
         result: Any
         if call.kind == "get":
             item = items.get(call.key)

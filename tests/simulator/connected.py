@@ -12,6 +12,7 @@ Rules:
 from __future__ import annotations
 
 import random
+import traceback
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -23,9 +24,10 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
 from replidict.options import Options
 from replidict.remote.network_link import NetworkLink
+from replidict.remote.partial_copy import PartialCopy
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.server.connected_processes import ConnectedProcesses
-from replidict.testing.simulator.loop import Timer
+from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine, World
 from replidict.transport.framing import WireError
 from tests.simulator.scenarios import until
@@ -119,11 +121,16 @@ class Listeners:
         self.names: dict[str, list[str]] = {}
         """The machines behind each name that stands for several."""
         self.serving: dict[str, ConnectedProcesses] = {}
-        self.ends: dict[str, list[SimulatedEnd]] = {address: [] for address in world.machines}
+        self.ends: dict[str, list[SimulatedEnd]] = {}
         for machine in world.machines.values():
-            machine.serves_programs = True
-            machine.on_start.append(partial(self._started, machine))
-            machine.on_end.append(partial(self._ended, machine))
+            self.add(machine)
+
+    def add(self, machine: Machine) -> None:
+        """Include a machine that has not been started yet."""
+        self.ends[machine.address] = []
+        machine.serves_programs = True
+        machine.on_start.append(partial(self._started, machine))
+        machine.on_end.append(partial(self._ended, machine))
 
     def _started(self, machine: Machine) -> None:
         assert machine.node is not None
@@ -140,7 +147,10 @@ class Listeners:
 
     def connect(self, ours: SimulatedEnd, address: str, rng: random.Random) -> None:
         """Begin the handshake of a new connection."""
-        machine = self.world.machines[address]
+        machine = self.world.machines.get(address)
+        if machine is None:  # a member that was added, but has no machine
+            ours.other = SimulatedEnd(self.world, rng, address, float, lambda function: None)
+            return
         node = machine.node
 
         def run(function: Callable[[], None]) -> None:
@@ -161,10 +171,23 @@ class Listeners:
 
 
 class ConnectedProcess:
-    """A process on a machine of its own. `after_step` has the functions that check it."""
+    """A process on a machine of its own. `after_step` has the functions that check it.
 
-    def __init__(self, listeners: Listeners, name: str, addresses: list[str], *, rate: float = 1.0) -> None:
-        self.name, self._listeners, self._world, self._rate = name, listeners, listeners.world, rate
+    It can stand in for the `Machine` of a `Client` or a `Coordinator`. For them, it starts when its copy is readable.
+    """
+
+    incarnation = 1
+
+    def __init__(
+        self, listeners: Listeners, name: str, addresses: list[str], *, rate: float = 1.0,
+        copy: tuple[str, ...] | None = None,
+    ) -> None:  # fmt: skip
+        """`copy` has the prefixes to copy, or None for all keys."""
+        self.name = self.address = name
+        self._listeners, self._world, self._rate = listeners, listeners.world, rate
+        self.node: RemoteCopy | None = None
+        self.on_start: list[Callable[[], None]] = []
+        self.on_end: list[Callable[[], None]] = []
         self.rng = random.Random(f"{self._world.seed} {name}")
         self._offset = self.rng.choice((1.0, 1e6))  # far from the clocks of the nodes, in either direction
         self.paused = False
@@ -180,8 +203,17 @@ class ConnectedProcess:
             rng=self.rng,
             timeout=10.0,
         )
-        self.copy = RemoteCopy(DEFAULT_CODEC, Options(), self._wake, link)
+        kind = RemoteCopy if copy is None else partial(PartialCopy, prefixes=copy)
+        self.copy = kind(DEFAULT_CODEC, Options(), self._wake, link)
         self._wake()
+
+    @property
+    def cluster(self) -> World:
+        return self._world
+
+    @property
+    def time(self) -> float:
+        return self._world.loop.now
 
     @property
     def link(self) -> NetworkLink:
@@ -238,7 +270,15 @@ class ConnectedProcess:
             self.copy.step()
         except StorageError as error:
             self.copy.stop(error)
+            for ended in self.on_end:
+                ended()
             return
+        except Exception as error:
+            raise Violation("internal error", f"{self.name}: {traceback.format_exc()}") from error
+        if self.node is None and self.copy.is_readable:
+            self.node = self.copy
+            for started in self.on_start:
+                started()
         for check in self.after_step:
             check()
         self._wake(min(max(self.copy.idle_until() - self.clock(), 0.0) / self._rate, 1.0))

@@ -21,7 +21,7 @@ RATE, LARGE = 20_000.0, 400_000
 """A bandwidth in bytes per second, and a value that takes twice the ttl of a lock to send."""
 
 
-def _started(cluster: Cluster):
+def started(cluster: Cluster):
     """Start the cluster. Returns its `Listeners`, its leader and a follower."""
     listeners = Listeners(cluster)
     cluster.start()
@@ -29,7 +29,7 @@ def _started(cluster: Cluster):
     return listeners, first, next(each for each in cluster.machines.values() if each is not first)
 
 
-def _put_through(process: ConnectedProcess, key: str, size: int = 0) -> Write:
+def put_through(process: ConnectedProcess, key: str, size: int = 0) -> Write:
     write = Write(cmd.Put(encode_key(key), encode(key + "|" + "x" * size)), size, lambda: None)
     process.copy.proposals.submit(write)
     return write
@@ -49,7 +49,7 @@ def _keeps(request) -> None:
 
 def new_processes_avoid_old_copies(cluster: Cluster) -> None:
     """One node is cut off, and later far behind. No new process shows its copy, although some are given only it."""
-    listeners, first, odd = _started(cluster)
+    listeners, first, odd = started(cluster)
     for key in ("cut off", "behind"):
         if key == "cut off":
             cluster.network.block(both_ways(odd.address, cluster.machines))
@@ -68,13 +68,13 @@ def new_processes_avoid_old_copies(cluster: Cluster) -> None:
 
 def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
     """The node has a leader and answers promptly, but its line to the leader is too slow."""
-    listeners, first, slow = _started(cluster)
+    listeners, first, slow = started(cluster)
     process = connected(listeners, slow.address)
     request = hold_lock(cluster, process)
     _slow_down(cluster, slow.address)
     put(first, 1, "x" * LARGE)
     wait(cluster, 0.1)
-    write = _put_through(process, "progress")
+    write = put_through(process, "progress")
     until(cluster, lambda: write.answered, "its write is answered", 5.0)
     wait(cluster, 10.0)
     _keeps(request)
@@ -84,7 +84,7 @@ def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
 
 
 def _on_a_slow_line(cluster: Cluster):
-    listeners, first, follower = _started(cluster)
+    listeners, first, follower = started(cluster)
     process = connected(listeners, follower.address)
     request = hold_lock(cluster, process)
     cluster.network.bandwidth |= dict.fromkeys(both_ways(process.name, [follower.address]), RATE)
@@ -94,7 +94,7 @@ def _on_a_slow_line(cluster: Cluster):
 def large_values_cost_no_lock(cluster: Cluster) -> None:
     """A process sends a large value over a slow line, and then receives it. It keeps its lock, and its node."""
     process, request, first, follower = _on_a_slow_line(cluster)
-    write = _put_through(process, "large", LARGE)
+    write = put_through(process, "large", LARGE)
     until(cluster, lambda: write.answered, "its write is answered", 45.0)
     _keeps(request)
     if process.link.address != follower.address or first.node.store.log.bytes > 1.5 * LARGE:
@@ -137,9 +137,9 @@ def _twin_of(cluster: Cluster) -> Iterator[Cluster]:
 
 def _restarted_after(cluster: Cluster, seconds: float):
     """Start a cluster, and restart it. Two clusters of the same seed are equal until then, as after a rollback."""
-    listeners, *_ = _started(cluster)
+    listeners, *_ = started(cluster)
     process = connected(listeners, next(iter(cluster.machines)))
-    write = _put_through(process, "before")
+    write = put_through(process, "before")
     until(cluster, lambda: write.answered, "it has a session")
     wait(cluster, 1.0)
     for machine in cluster.machines.values():
@@ -169,7 +169,7 @@ def _roll_back(cluster: Cluster, writes: int, *, through_a_lagging_node: bool = 
         older.loop.run_until(max(older.loop.now, cluster.loop.now))
         process.move_to(listeners)
         process.copy.reads.submit(read := Read(lambda: None))
-        _put_through(process, "after")
+        put_through(process, "after")
         until(older, lambda: read.answered, "the read ends", 30.0)
         if read.error is None:
             raise Violation("linearizable", "a read has used a copy with writes that the cluster has lost")

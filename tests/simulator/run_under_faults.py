@@ -20,6 +20,7 @@ from tests.simulator import limits, mutants
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import Client, History, Workload, complete_history
+from tests.simulator.connected_users import ConnectedPrograms
 from tests.simulator.coordinators import Coordinator, nothing_is_left
 from tests.simulator.healing import compare, heal
 from tests.simulator.operators import Operator
@@ -36,6 +37,7 @@ class Result:
     nodes: int
     changing: bool
     seconds: float
+    connected: bool = False
     violation: Violation | None = None
     digest: str = ""
     trace: list[str] = field(default_factory=list)
@@ -106,13 +108,15 @@ def simulate(
     *,
     nodes: int | None = None,
     changing: bool | None = None,
+    connected: bool = False,
     seconds: float = 60.0,
     kinds: list[str] | None = None,
     keep_trace: int | None = 400,
     without: str | None = None,
 ) -> Result:
-    """Run one seed. `changing` says whether the members change. Violations and unexpected errors are returned in the
-    result, not raised."""
+    """Run one seed. `changing` says whether the members change. With `connected`, the clients are in connected
+    processes, and all nodes run this release. Violations and unexpected errors are returned in the result, not
+    raised."""
     began = time.process_time()
     rng = random.Random(f"seed {seed}")
     drawn = rng.random() < 0.5
@@ -120,12 +124,12 @@ def simulate(
     drawn_nodes = rng.choice((3, 3, 4, 5, 6, 7) if changing else (3, 3, 5))
     nodes = nodes or drawn_nodes
     options, workload, constants = _draw_options(rng, seed), _draw_workload(rng, nodes), limits.draw(rng, nodes)
-    result = Result(seed, nodes, changing, seconds)
+    result = Result(seed, nodes, changing, seconds, connected)
     with (
         limits.in_force(constants),
         mutants.without(without),
         new_cluster(seed, nodes, options, keep_trace=keep_trace) as cluster,
-        (upgrades := Upgrades(cluster, random.Random(f"seed {seed} releases"))).in_force(),
+        (upgrades := Upgrades(cluster, random.Random(f"seed {seed} releases"), may_mix=not connected)).in_force(),
     ):
         _draw_world(cluster, rng)
         drift = 0.045 if options.lease_reads else 0.08
@@ -139,7 +143,8 @@ def simulate(
         history = History()
         try:
             watchers = Watchers(cluster, workload.keys, random.Random(f"seed {seed} watchers"))
-            _run(cluster, nemesis, operator, upgrades, workload, history, seconds, watchers)
+            programs = ConnectedPrograms(cluster, workload, history) if connected else None
+            _run(cluster, nemesis, operator, upgrades, workload, history, seconds, watchers, programs)
         except Violation as violation:
             result.violation = violation
         result.digest = cluster.trace.digest()
@@ -172,7 +177,7 @@ def _draw_world(cluster: Cluster, rng: random.Random) -> None:
 
 def _run(
     cluster: Cluster, nemesis: AllFaults, operator: Operator, upgrades: Upgrades, workload: Workload, history: History,
-    seconds: float, watchers: Watchers,
+    seconds: float, watchers: Watchers, programs: ConnectedPrograms | None,
 ) -> None:  # fmt: skip
     clients: list[Client] = []
 
@@ -182,17 +187,16 @@ def _run(
         clients.extend(Client(name, machine, workload, history, rng) for name, rng in zip(names, rngs, strict=True))
 
     coordinators: list[Coordinator] = []
-    if not workload.spanning:  # operations on the whole dict would include the coordinators' keys
 
-        def coordinate(machine: Machine) -> None:
-            coordinators.append(Coordinator(machine, cluster.checker.coordination))
+    def coordinate(machine: Machine) -> None:
+        coordinators.append(Coordinator(machine, cluster.checker.coordination))
 
-        for machine in cluster.machines.values():
-            coordinate(machine)
-        cluster.on_machine.append(coordinate)
-    for machine in cluster.machines.values():
-        populate(machine)
-    cluster.on_machine.append(populate)
+    if programs is None:
+        # Operations on the whole dict would include the coordinators' keys.
+        for add in [populate] if workload.spanning else [coordinate, populate]:
+            for machine in cluster.machines.values():
+                add(machine)
+            cluster.on_machine.append(add)
     upgrades.start()
     cluster.start()
     nemesis.start()
@@ -203,19 +207,23 @@ def _run(
     for coordinator in coordinators:
         coordinator.stop()
     cluster.on_machine.clear()
+    if programs is not None:
+        programs.stop()
     cluster.trace.note("nemesis", "stop")
     nemesis.stop()
     upgrades.finish()
     heal(cluster, history, operator)
-    if coordinators:
+    if programs is not None:
+        programs.settle()
+    if not workload.spanning:
         nothing_is_left(cluster)
     watchers.settle()
     cluster.counters["told"], cluster.counters["lost"] = watchers.told, watchers.losses
     compare(cluster)
-    _judge(cluster, history)
+    judge(cluster, history)
 
 
-def _judge(cluster: Cluster, history: History) -> None:
+def judge(cluster: Cluster, history: History) -> None:
     """Check what the clients were told."""
     effects = cluster.checker.states.effects
     told = cluster.checker.watches.markers()

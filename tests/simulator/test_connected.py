@@ -3,28 +3,25 @@
 import random
 from collections import Counter
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
-from itertools import count
 
 import pytest
 
 from replidict.copy.calls import is_recent
 from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
-from replidict.copy.watch_history import Cursor, Interest
-from replidict.errors import HistoryLost, StorageError
+from replidict.errors import StorageError
 from replidict.machine import commands as cmd
-from replidict.machine.codec import decode, encode, encode_key
+from replidict.machine.codec import encode, encode_key
 from replidict.options import Options
 from replidict.remote.network_link import SEARCH_FOR
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.server import connected_processes
+from tests.simulator.__main__ import show
+from tests.simulator.clients import History, Told, Workload
 from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
-from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.connected_users import COPIES, User
+from tests.simulator.run_under_faults import judge, new_cluster, simulate
 from tests.simulator.scenarios import a_leader, leader, put, until
-from tests.support.history import Operation
-from tests.support.linearizability import check
 
 pytestmark = pytest.mark.simulated
 
@@ -60,80 +57,24 @@ def inject(cluster, machine, fault, clients):
     return partial(cluster.network.unblock, directions)
 
 
-class User:
-    """Writes and reads through a connected process, one operation at a time, and checks its copy after each step."""
-
-    def __init__(self, cluster, process, history, acknowledged):
-        self.loop, self.process, self.copy = cluster.loop, process, process.copy
-        self.history, self.acknowledged = history, acknowledged
-        self.numbers, self.increments, self.is_idle, self.stopped = count(), 0, False, False
-        self.revision = self.watched = self.copy.machine.revision
-        self.cursor, self.histories_lost = self.watch(), 0
-        process.after_step.append(self.check)
-        process.run(self.begin)
-
-    def watch(self):
-        return Cursor(self.copy.history, Interest(None, None), lambda: None, self.watched)
-
-    def check(self):
-        revision = self.copy.machine.revision
-        assert revision >= self.revision, "the copy went back"
-        self.revision = revision
-        fresh_as_of = self.process.true_time(self.process.link.fresh_as_of)
-        missing = next((each for at, each in reversed(self.acknowledged) if at < fresh_as_of), 0)
-        assert missing <= revision, "the copy looks fresher than it is"
-        try:
-            while (found := self.cursor.read()) is not None:
-                assert found.revision == self.watched + 1, "the watch has missed or repeated a change"
-                self.watched = found.revision
-                self.cursor.passed(found)
-        except HistoryLost:
-            self.watched, self.histories_lost = revision, self.histories_lost + 1
-            self.cursor = self.watch()
-
-    def begin(self):
-        self.is_idle = self.stopped
-        if self.stopped:
-            return
-        kind, key = self.process.rng.choice(("get", "set", "increment")), self.process.rng.choice("ab")
-        value = f"{self.process.name}#{next(self.numbers)}"
-        called = Operation(self.process.name, self.loop.now, None, "get", key)
-
-        def done():
-            if kind == "get":
-                item = self.copy.machine.find(key)
-                self.history.append(replace(called, ret=self.loop.now, result=item and decode(item.value)))
-            else:
-                assert write.error is None
-                self.acknowledged.append((self.loop.now, write.result if kind == "set" else 0))
-                self.increments += kind == "increment"
-                if kind == "set":
-                    self.history.append(replace(called, ret=self.loop.now, kind="set", argument=value))
-            self.loop.after(self.process.rng.expovariate(5), partial(self.process.run, self.begin))
-
-        if kind == "get":
-            self.copy.reads.submit(Read(done))
-            return
-        increment = cmd.Increment(encode_key("count"), encode(1), encode(0))
-        write = Write(cmd.Put(encode_key(key), encode(value)) if kind == "set" else increment, 100, done)
-        self.copy.proposals.submit(write)
-
-
 @pytest.mark.parametrize("seed", range(4))
-def test_promises_under_faults(seed):
-    """Writes are applied once, reads never go back, linearizable reads pass the checker, `max_staleness` is honest,
-    watches miss nothing, and locks are kept. A majority can always be reached, but only through another node."""
+def test_a_failover_costs_nothing(seed):
+    """Besides the usual checks, no call fails, locks are kept, and watches go on, with every kind of copy. A majority
+    can always be reached, but only through another node."""
     rng, nodes, short_log = random.Random(seed), (3, 5)[seed % 2], seed % 3 == 2
     with started(seed, nodes, log_retain=5 if short_log else 20_000) as (cluster, listeners):
-        machines = list(cluster.machines.values())
+        machines, history = list(cluster.machines.values()), History()
         for machine in machines:
             machine.set_rate(rng.uniform(0.96, 1.04))
+        copies = [*COPIES.values()] * 2
         *holders, sleeper = processes = [
-            connected(listeners, rng.choice(machines).address, f"c{number}", rate=rate)
-            for number, rate in enumerate((0.96, 1.04, 1.0))
+            ConnectedProcess(listeners, f"c{number}", [rng.choice(machines).address], rate=rate, copy=copy)
+            for number, (rate, copy) in enumerate(zip((0.96, 1.04, 1.04, 1.0), copies[seed % 3 :], strict=False))
         ]
-        history, acknowledged = [], []
-        users = [User(cluster, process, history, acknowledged) for process in processes]
+        users = [User(process, Workload(pause=0.4, timeout=(60.0, 60.0)), history) for process in processes]
+        until(cluster, lambda: all(process.node for process in processes), "all have their copy")
+        for user in users:
+            user.watch_everything()
         locks = [hold_lock(cluster, process) for process in holders]
         for fault in rng.sample(FAULTS, len(FAULTS)):
             victims = [cluster.machines[rng.choice(holders).link.address], leader(cluster) or machines[0]]
@@ -147,14 +88,21 @@ def test_promises_under_faults(seed):
             for process, request in zip(holders, locks, strict=True):
                 process.copy.locks.check(request)
         for user in users:
-            user.stopped = True
-        until(cluster, lambda: all(user.is_idle for user in users), "all operations are answered")
-        wait(cluster, 1.0)
-        machine = a_leader(cluster).node.machine
-        assert decode(machine.find("count").value) == sum(user.increments for user in users) > 30
-        assert {user.watched for user in users} == {machine.revision}
-        assert short_log or not any(user.histories_lost for user in users)
-        assert (verdict := check(history)).ok, verdict
+            user.stop()
+        for user in users:
+            user.settle()
+        judge(cluster, history)
+        assert history.told == Told(done=history.told.done, reads=history.told.reads) and history.told.done > 100
+        assert short_log or not any(user.watch_of_all.losses for user in users[:-1])
+
+
+@pytest.mark.parametrize("seed", [2, 8])
+def test_promises_under_all_faults(seed):
+    """Whatever happens to the cluster and its members, and with every kind of copy: linearizability, each write once,
+    one holder for a lock, watches without gaps, and one order of copied and uncopied keys."""
+    result = simulate(seed, connected=True, seconds=30)
+    assert result.violation is None, show(result, 100)
+    assert result.counts["writes"] and result.counts["queries"] and result.counts["watched"]
 
 
 def test_reports_that_have_waited_do_not_look_fresh():

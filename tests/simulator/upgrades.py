@@ -36,10 +36,10 @@ def _is_old(machine: Machine) -> bool:
 class Upgrades:
     """Assigns and upgrades the releases of a run. Some runs use the current release everywhere."""
 
-    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
+    def __init__(self, cluster: Cluster, rng: random.Random, *, may_mix: bool = True) -> None:
         self._cluster = cluster
         self._rng = rng
-        self.mixed = rng.random() < 0.4
+        self.mixed = rng.random() < 0.4 and may_mix
         self._interval = rng.choice((2.0, 5.0, 15.0))
         self._downgrades = rng.choice((0.0, 0.1, 0.4))
         self._stopped = False

@@ -39,6 +39,7 @@ from tests.simulator.mutants import (
     levels,
     log,
     members,
+    partial_copies,
     state,
     watches,
 )
@@ -60,6 +61,7 @@ __all__ = [
     "levels",
     "log",
     "members",
+    "partial_copies",
     "state",
     "watches",
     "without",

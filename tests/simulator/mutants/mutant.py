@@ -37,6 +37,7 @@ class Mutant:
     scenario: Scenario | None = None
     nodes: int = 3  # number of nodes in the scenario
     changing: bool = False  # whether the members change in the seeds
+    connected: bool = False  # whether the clients of the seeds are in connected processes
 
 
 MUTANTS: dict[str, Mutant] = {}
@@ -44,14 +45,16 @@ STORY_OPTIONS = Options(lease_reads=True)
 
 
 def mutant(
-    row: str, within: int = 0, scenario: Scenario | None = None, nodes: int = 3, *, changing: bool = False
-) -> Callable[[Callable[[], Replacements]], Callable[[], Replacements]]:
+    row: str, within: int = 0, scenario: Scenario | None = None, nodes: int = 3, *, changing: bool = False,
+    connected: bool = False,
+) -> Callable[[Callable[[], Replacements]], Callable[[], Replacements]]:  # fmt: skip
     """Register a mutant under the name of the function. If it has a scenario, that scenario must detect it."""
 
     def register(remove: Callable[[], Replacements]) -> Callable[[], Replacements]:
         name = remove.__name__.replace("_", "-")
         assert remove.__doc__ is not None
-        MUTANTS[name] = Mutant(name, row, " ".join(remove.__doc__.split()), within, remove, scenario, nodes, changing)
+        prevents = " ".join(remove.__doc__.split())
+        MUTANTS[name] = Mutant(name, row, prevents, within, remove, scenario, nodes, changing, connected)
         return remove
 
     return register

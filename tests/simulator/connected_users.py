@@ -1,0 +1,280 @@
+"""What connected processes do in a random run, whether they copy all keys, some or none, and how that is checked.
+
+Rules:
+
+1. Each process has the clients and the coordinator that a node's machine has. So the same checks cover its writes,
+   linearizable reads and locks.
+2. After each step, its copy is the dict as it was at the copy's revision, without the keys that it doesn't copy.
+3. An answer from its node is the dict at one revision. That is no older than anything that the process had seen when it
+   asked, and the copy is at least as new when the answer arrives.
+4. It opens watches at any time, also while it has no node. A watch gets every change once, or `HistoryLost` if a node
+   really lacks changes that it needs.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from operator import attrgetter
+
+from typing_extensions import override
+
+from replidict.copy.queries import Find, Pairs, pack_text
+from replidict.copy.reads import QueryRead, Read
+from replidict.copy.watch_history import Interest
+from replidict.errors import HistoryLost
+from replidict.machine.codec import encode_key
+from replidict.machine.equality import canonical_key
+from replidict.machine.outcomes import Item
+from replidict.testing.simulator.loop import Violation
+from replidict.testing.simulator.machine import Machine
+from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.clients import Call, Client, History, Workload
+from tests.simulator.connected import ConnectedProcess, Listeners, both_ways
+from tests.simulator.coordinators import Coordinator
+from tests.simulator.healing import HEALING
+from tests.simulator.scenarios import until
+
+COPIES: dict[str, tuple[str, ...] | None] = {"full": None, "partial": ("a", "ttl"), "none": ()}
+"""The prefixes of each kind of process. The keys of the coordinators begin with "ttl"."""
+
+
+def _by_key(rows: Iterable[Item]) -> dict[Hashable, Item]:
+    return {canonical_key(row.key): row for row in sorted(rows, key=attrgetter("position"))}
+
+
+class ConnectedClient(Client):
+    """A client that asks the node for the keys that its process doesn't copy."""
+
+    @override
+    def _new_read(self, call: Call, done: Callable[[], object]) -> Read:
+        copy = call.machine.node
+        if copy.copies(call.key):
+            return Read(done)
+        return QueryRead(done, Find([encode_key(call.key)]) if call.kind == "get" else Pairs(None), linearizable=True)
+
+    @override
+    def _items_for(self, call: Call) -> Mapping[Hashable, Item]:
+        return _by_key(call.read.take().rows) if isinstance(call.read, QueryRead) else super()._items_for(call)
+
+
+class Watch:
+    """A watch of a connected process (rule 4)."""
+
+    def __init__(self, process: ConnectedProcess, interest: Interest, after: int) -> None:
+        self._process, self._interest, self.revision = process, interest, after
+        self._cluster = cluster_of(process)
+        self._name = f"a watch of {process.name} on {interest.key or interest.prefix!r}"
+        self._is_woken = True
+        self.losses = 0
+        self._cursor = process.copy.cursor(interest, self._wake, after)
+
+    def _wake(self) -> None:
+        self._is_woken = True
+
+    def read_all(self) -> None:
+        """Read all changes that have arrived."""
+        checks, copy, was_woken = self._cluster.checker.watches, self._process.copy, self._is_woken
+        try:
+            while (found := self._cursor.read()) is not None:
+                checks.told(self._name, self._interest, self.revision, found.revision, found.changes)
+                if not was_woken:
+                    raise Violation("watch", f"nobody woke {self._name} for revision {found.revision}")
+                self._cluster.counters["watched"] += 1
+                self.revision = found.revision
+                self._cursor.passed(found)
+        except HistoryLost as lost:
+            self._cluster.trace.note(self._name, "lost", lost)
+            if self.revision >= lost.oldest:
+                raise Violation("watch", f"{self._name}, at {self.revision}, lost nothing: {lost}") from None
+            self.losses += 1
+            self.revision = copy.revision
+            self._cursor.restart(self.revision)
+        checks.passed(self._name, self._interest, self.revision, self._cursor.revision)
+        self.revision, self._is_woken = self._cursor.revision, False
+        if self.revision > copy.revision:
+            raise Violation("order", f"{self._name} is at {self.revision}, and the copy at {copy.revision}")
+
+    def close(self) -> None:
+        self._cursor.close()
+
+
+class User:
+    """Uses a process as soon as its copy is readable, and checks it (rules 2 to 4)."""
+
+    def __init__(self, process: ConnectedProcess, workload: Workload, history: History) -> None:
+        self.process, self._copy, self._keys = process, process.copy, workload.keys
+        self._cluster, self._rng = cluster_of(process), random.Random(f"{process.cluster.seed} {process.name} user")
+        self._seen = 0  # the highest revision that the process has seen
+        self._compared = -1
+        self._is_asking = self._stopped = False
+        self.watch_of_all: Watch | None = None
+        self._watches: list[Watch] = []
+        self._client = ConnectedClient(process.name, process, workload, history, self._rng)
+        process.on_start.append(self._begin)
+        self._cluster.counters |= {"queries": 0, "watched": 0}
+
+    def _begin(self) -> None:
+        self.process.after_step.append(self._check)
+        self._act()
+
+    def watch_everything(self) -> None:
+        """Open `watch_of_all`. From then on, every write concerns the process."""
+        self.watch_of_all = Watch(self.process, Interest(), self._copy.revision)
+
+    @property
+    def _all_watches(self) -> list[Watch]:
+        return self._watches if self.watch_of_all is None else [self.watch_of_all, *self._watches]
+
+    def _act(self) -> None:
+        if not self._stopped:
+            self._cluster.loop.after(self._rng.expovariate(2), self._act)
+            if not self.process.paused:
+                self._rng.choice((self._ask, self._ask, self.watch))()
+
+    def watch(self) -> None:
+        """Open a watch, perhaps from an earlier revision, and perhaps close another one."""
+        rng, key = self._rng, self._rng.choice(self._keys)
+        of_key = Interest(frozenset([key]), encoded=encode_key(key))
+        interest = rng.choice((of_key, of_key, Interest(prefix="b"), Interest(prefix="ttl"), Interest()))
+        while len(self._watches) > rng.randrange(4):
+            self._watches.pop(rng.randrange(len(self._watches))).close()
+        try:
+            self._watches.append(Watch(self.process, interest, max(self._copy.revision - rng.choice((0, 0, 5)), 0)))
+        except HistoryLost:
+            self._watches.append(Watch(self.process, interest, self._copy.revision))
+
+    def _ask(self) -> None:
+        """Make a plain read through the node, unless the last one is still under way (rule 3)."""
+        if self._copy.prefixes is None or self._is_asking:
+            return
+        prefix, seen = self._rng.choice((None, "b", "ttl")), self._seen
+        if prefix is None:
+            query, interest = Find([*map(encode_key, dict.fromkeys(self._keys))]), Interest(frozenset(self._keys))
+        else:
+            query, interest = Pairs(pack_text(prefix)), Interest(prefix=prefix)
+
+        def answered() -> None:
+            answer, revision = read.take(), self._copy.revision
+            if not seen <= answer.revision <= revision:
+                raise Violation(
+                    "order", f"{self.process.name} has seen {seen}, and gets {answer.revision}, at {revision}"
+                )
+            self._compare("an answer", _by_key(answer.rows), answer.revision, interest.covers)
+            self._cluster.counters["queries"] += 1
+            self._is_asking = False
+
+        self._is_asking, read = True, QueryRead(answered, query)
+        self._copy.reads.submit(read)
+
+    def _compare(
+        self, what: str, items: Mapping[Hashable, Item], revision: int, covers: Callable[[Hashable], bool]
+    ) -> None:
+        found = [(key, item.value) for key, item in items.items()]
+        expected = [pair for pair in self._cluster.checker.watches.content_at(revision).items() if covers(pair[0])]
+        if found != expected:
+            raise Violation("order", f"{self.process.name}: {what} at {revision} has {found}; it was {expected}")
+
+    def _check(self) -> None:
+        copy, machine = self._copy, self._copy.machine
+        if machine.revision < self._seen:
+            raise Violation("order", f"{self.process.name} shows revision {machine.revision} after {self._seen}")
+        self._seen = machine.revision
+        if machine.applied_index != self._compared:
+            self._compared = machine.applied_index
+            self._compare("the copy", machine.items, machine.revision, copy.copies)
+        self._cluster.checker.states.fresh(self.process, self.process.link.fresh_as_of, machine.applied_index)
+        for watch in self._all_watches:
+            watch.read_all()
+
+    def stop(self) -> None:
+        """Start nothing new."""
+        self._stopped = True
+        self._client.stop()
+
+    def settle(self) -> None:
+        """Check that the process catches up with its cluster, and that all its calls end. There must be no faults."""
+        cluster, copy, name = self._cluster, self._copy, self.process.name
+        until(cluster, lambda: copy.is_readable, f"{name} has its copy", HEALING)
+        last = len(cluster.checker.watches.truth) - 1
+        for what, condition in {
+            "has caught up": lambda: copy.revision >= last,
+            "knows the outcome of its writes": lambda: not copy.proposals.busy,
+            "has the answers to its reads": lambda: not self._is_asking and self._client.is_idle,
+            "has all changes in its watches": lambda: all(watch.revision >= last for watch in self._all_watches),
+        }.items():
+            until(cluster, condition, f"{name} {what}", HEALING)
+
+
+class ConnectedPrograms:
+    """The connected processes of a random run, and the faults that only they have. Create this before the cluster
+    starts."""
+
+    NAME = "dict:7000"
+    """Stands for all machines, also for those that join later."""
+
+    def __init__(self, cluster: Cluster, workload: Workload, history: History) -> None:
+        self._cluster, self._rng = cluster, random.Random(f"seed {cluster.seed} connected")
+        self._listeners, self._stopped = Listeners(cluster), False
+        self._listeners.names[self.NAME] = list(cluster.machines)
+        cluster.on_machine.append(self._add)
+        self._users: list[User] = []
+        self._coordinators: list[Coordinator] = []
+        self._ends: list[Callable[[], None]] = []
+        workload = replace(workload, pause=workload.pause / 5)  # there are few clients, and they often have no node
+        for number, kind in enumerate([*COPIES, self._rng.choice(("partial", "none"))]):
+            rate = self._rng.uniform(0.96, 1.04)
+            process = ConnectedProcess(self._listeners, f"{kind}{number}", [self.NAME], rate=rate, copy=COPIES[kind])
+            self._users.append(user := User(process, workload, history))
+            process.on_end.append(partial(self._has_stopped, process))
+            if self._rng.random() < 0.3:
+                process.on_start.append(user.watch_everything)
+            if not workload.spanning:
+                self._coordinators.append(Coordinator(process, cluster.checker.coordination))
+        self._inject()
+
+    def _add(self, machine: Machine) -> None:
+        self._listeners.add(machine)
+        self._listeners.names[self.NAME] = list(self._cluster.machines)
+
+    @staticmethod
+    def _has_stopped(process: ConnectedProcess) -> None:
+        raise Violation("progress", f"{process.name} has stopped: {process.copy.failure}")
+
+    def _inject(self) -> None:
+        """Pause a process, reset its connection, or cut it off from its node or from all, in one or both directions."""
+        if self._stopped:
+            return
+        cluster, rng = self._cluster, self._rng
+        cluster.loop.after(rng.expovariate(1 / 1.5), self._inject)
+        process, fault = rng.choice(self._users).process, rng.choice(("pause", "reset", "reset", "cut", "cut"))
+        cluster.trace.note(process.name, fault, process.link.address)
+        if fault == "reset":
+            if process.link.connection is not None:
+                process.run(partial(process.link.connection.close, "it was reset"))
+            return
+        if fault == "pause":
+            process.paused, end = True, process.resume
+        else:
+            directions = both_ways(process.name, rng.choice(([process.link.address], cluster.machines)))
+            directions = rng.choice((directions, directions[::2], directions[1::2]))
+            cluster.network.block(directions)
+            end = partial(cluster.network.unblock, directions)
+        self._ends.append(end)
+        cluster.loop.after(rng.choice((0.3, 3.0, 8.0)) * rng.random(), end)
+
+    def stop(self) -> None:
+        """Start no more operations, and end all faults. Call this after `Cluster.on_machine` was cleared."""
+        self._stopped = True
+        self._cluster.on_machine.append(self._add)  # machines may still join
+        for each in [*self._users, *self._coordinators]:
+            each.stop()
+        for end in self._ends:
+            end()
+
+    def settle(self) -> None:
+        """Check all processes, once the cluster has recovered."""
+        for user in self._users:
+            user.settle()

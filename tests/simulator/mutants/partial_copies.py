@@ -1,0 +1,135 @@
+"""Mutants of the rules for processes that copy only some keys."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from replidict.copy import effects as fx
+from replidict.copy.locks import LockRequests, standing_in
+from replidict.remote.partial_copy import PartialCopy
+from replidict.server import effect_feed
+from replidict.server.copy_feed import CopyFeed
+from replidict.server.effect_feed import EffectFeed
+from tests.simulator import partial_copy_scenarios as scenarios
+from tests.simulator.mutants.mutant import Replacements, mutant
+
+# -- linearizable reads -----------------------------------------------------------------------------------------------
+
+
+@mutant("remote_reads 1", 40, connected=True)
+def queries_wait_for_the_read_index() -> Replacements:
+    """A node answers a linearizable query from its own copy, however old that is."""
+    yield effect_feed, "is_current", lambda node: True
+
+
+# -- writes -----------------------------------------------------------------------------------------------------------
+
+
+@mutant("effect_feed 5", 40, connected=True)
+def resend_in_the_same_session() -> Replacements:
+    """After reconnecting, a process sends its unanswered writes in a new session, and they are applied twice."""
+
+    def on_disconnected(self):
+        original(self)
+        self.proposals._session_ended()
+
+    original = PartialCopy.on_disconnected
+    yield PartialCopy, "on_disconnected", on_disconnected
+
+
+@mutant("partial_copy 4", scenario=scenarios.a_session_is_dropped_during_a_failover)
+def doubt_writes_before_their_outcomes() -> Replacements:
+    """A process learns from its first update that its session was dropped, and sends an applied write again."""
+
+    def apply_update(self, update, progress):
+        outcomes = [each for each in update if isinstance(each, fx.BatchOutcome)]
+        original(self, outcomes, replace(progress, is_whole=False))
+        original(self, update, progress)
+
+    original = PartialCopy._apply_update
+    yield PartialCopy, "_apply_update", apply_update
+
+
+# -- locks ------------------------------------------------------------------------------------------------------------
+
+
+@mutant("locks 1", 40, connected=True)
+def report_only_ones_own_token() -> Replacements:
+    """A node tells a waiting process of the holder's token, and both believe that they hold the lock."""
+
+    def of_the_holder(machine, request, lock_name):
+        standing, lock = standing_in(machine, request, lock_name), machine.coordination.locks.by_name.get(lock_name)
+        return replace(standing, token=next(iter(lock.holders.values())).token) if standing.waits else standing
+
+    yield effect_feed, "standing_in", of_the_holder
+
+
+@mutant("partial_copy 4", scenario=scenarios.a_lock_is_broken_during_a_failover)
+def reread_locks_after_reconnecting() -> Replacements:
+    """A process keeps believing in a lock that went to another one while it had no node."""
+    yield LockRequests, "open", []
+
+
+# -- watches ----------------------------------------------------------------------------------------------------------
+
+
+@mutant("remote_watches 2", 40, connected=True)
+def watches_continue_where_they_were() -> Replacements:
+    """A watch misses the changes that were made while its process had no node."""
+
+    def subscribe(self, wanted):
+        now = self._node.machine.revision
+        original(self, replace(wanted, watches=[replace(each, after=now) for each in wanted.watches]))
+
+    original = EffectFeed.subscribe
+    yield EffectFeed, "subscribe", subscribe
+
+
+@mutant("partial_copy 3", scenario=scenarios.a_watch_is_opened_during_a_failover)
+def new_watches_wait_for_a_node() -> Replacements:
+    """A watch that is opened before the new node has accepted its process never gets a change."""
+    yield PartialCopy, "_must_subscribe", property(lambda self: self.has_state and bool(self._watches.new))
+
+
+# -- the order between copied and uncopied keys -----------------------------------------------------------------------
+
+
+@mutant("partial_copy 2", 40, connected=True)
+def keys_before_answers() -> Replacements:
+    """A caller gets an answer that is newer than the copied keys."""
+
+    def apply_update(self, update, progress):
+        for each in update:
+            if isinstance(each, fx.Answer):
+                self.reads.on_answer(each)
+        original(self, update, progress)
+
+    original = PartialCopy._apply_update
+    yield PartialCopy, "_apply_update", apply_update
+
+
+@mutant("effect_feed 2", 40, connected=True)
+def updates_have_all_copied_changes() -> Replacements:
+    """An update leaves out the removal of a copied key, which the process still shows after seeing later changes."""
+
+    def changes_of_copy(self, pieces):
+        return (each for each in original(self, pieces) if not isinstance(each, fx.Removed))
+
+    original = EffectFeed._changes_of_copy
+    yield EffectFeed, "_changes_of_copy", changes_of_copy
+
+
+@mutant("remote_copy 2", 40, connected=True)
+def no_updates_from_a_node_that_is_behind() -> Replacements:
+    """After a failover, a process goes back in time."""
+
+    def apply_update(self, update, progress):
+        self.machine.applied_index = min(self.machine.applied_index, progress.index)
+        original(self, update, progress)
+
+    def can_feed(self, process):
+        return self._node.is_readable if process.effects is not None else original_can_feed(self, process)
+
+    original, original_can_feed = PartialCopy._apply_update, CopyFeed._can_feed
+    yield PartialCopy, "_apply_update", apply_update
+    yield CopyFeed, "_can_feed", can_feed
