@@ -2,10 +2,12 @@
 
 Each node has a network namespace of its own, on a bridge. Everything runs inside new network, mount and process
 namespaces, so all traffic stays there, and everything disappears with them. One node is faulty at a time, so a majority
-can always be reached, and each fault lasts at least until all clients have written again.
+can always be reached, and each fault lasts at least until all clients have written again. One client copies all keys,
+one some, and one none.
 
 These are violations: a call fails; a write is lost or applied twice; a read goes back; the history is not linearizable;
-a watch misses or repeats a change; a client loses its lock or its registration; a client's copy differs.
+a watch misses or repeats a change; a client loses its lock or its registration; two clients hold one lock; a client
+sees a change in one key, but not an earlier one in another; a client's copy differs.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import product
+from itertools import pairwise, product
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -29,7 +31,7 @@ from typing import Any
 from replidict import ReplicatedDict
 from tests.chaos import connected_client, shared
 from tests.chaos.account import Account, distribution
-from tests.chaos.work import Journals, read
+from tests.chaos.work import COPIES, Journals, read
 from tests.support import linearizability
 from tests.support.clusters import wait_until
 from tests.support.history import Operation
@@ -164,7 +166,10 @@ def _inside(root: Path, seconds: float, seed: int, plan: Sequence[Sequence[str]]
 
     leader()
     # Each client is told of one node only, and has to learn the others.
-    clients = [Program(sys.executable, "-m", connected_client.__name__, each, journals, each) for each in ADDRESSES]
+    clients = [
+        Program(sys.executable, "-m", connected_client.__name__, address, journals, kind)
+        for address, kind in zip(ADDRESSES, COPIES, strict=True)
+    ]
     assert {client.receive() for client in clients} == {"connected"}
     for client in clients:
         client.send("begin")
@@ -209,6 +214,10 @@ def check(noted: Journals, content: dict[str, Any], clients: int, account: Accou
     verdict = linearizability.check(history)
     if not verdict.ok:
         account.violated(str(verdict))
+    turns = sorted(noted.notes_of("held"), key=lambda note: note.what["since"])
+    for one, following in pairwise(turns):
+        if following.what["since"] < one.what["until"]:
+            account.violated(f"the processes {one.pid} and {following.pid} have held one lock at the same time")
     copies = noted.notes_of("copy")
     if len(copies) != clients:
         account.violated(f"only {len(copies)} of {clients} clients have ended well")
@@ -222,6 +231,7 @@ def check(noted: Journals, content: dict[str, Any], clients: int, account: Accou
     return {
         **{name: figures[name] for name in ("added and kept", "counters", "a call")},
         "history": {"operations": len(history), "verdict": verdict.outcome},
+        "turns at the lock": len(turns),
     }
 
 

@@ -1,4 +1,5 @@
 """Programs write to one shared dict. At random they are started, fork, end and are killed, and so is the node process.
+They take turns in copying some keys, none and all.
 
 These are violations: an acknowledged write is lost or applied twice; a process doesn't read its own writes; a call
 takes too long, also after the node process was killed; a process, a socket or a lock remains after all programs have
@@ -16,6 +17,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import cycle
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -66,7 +68,7 @@ class Programs:
     def __init__(self, root: Path, rng: random.Random) -> None:
         self.path, self.journals, self.log = root / "d", root / "journals", root / "log"
         self.journals.mkdir()
-        self._rng = rng
+        self._rng, self._copies = rng, cycle(work.COPIES)
         self._started: list[subprocess.Popen[bytes]] = []
         self.dead: dict[int, float] = {}
         """For each program that was stopped or killed, by its pid: the time of the signal."""
@@ -94,7 +96,7 @@ class Programs:
         wait_until(lambda: len(self.alive()) > before, "one more program writes", TIMEOUT)
 
     def start(self) -> None:
-        command = [sys.executable, "-m", work.__name__, str(self.path), str(self.journals)]
+        command = [sys.executable, "-m", work.__name__, str(self.path), str(self.journals), next(self._copies)]
         with self.log.open("ab") as log:
             self._grow(lambda: self._started.append(subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)))
 

@@ -24,12 +24,14 @@ pytestmark = pytest.mark.slow
 
 def test_a_short_run(tmp_path):
     """While their node or the leader is killed, paused or cut off, clients keep their locks, no call fails, each write
-    is applied once, reads are linearizable and never go back, and watches miss nothing."""
+    is applied once, reads are linearizable and in one order, a lock has one holder, and watches miss nothing. That
+    holds with a full copy, a partial one and none."""
     skip_without_namespaces()
     plan = [("cut from the members", "a client's node"), ("pause", "the leader"), ("kill", "a client's node")]
     found = run(tmp_path, seconds=0, seed=1, plan=plan)
     assert found["violations"] == []
     assert found["added and kept"] and found["counters"]["n"]["value"] and found["history"]["operations"]
+    assert found["turns at the lock"]
 
 
 def test_a_small_crowd(tmp_path):
@@ -84,10 +86,15 @@ NOTES = [
 ]
 
 
+def held(pid, since, until):
+    return Note("c", pid, until, "held", {"since": since, "until": until})
+
+
 @pytest.mark.parametrize(
     ("calls", "notes", "why"),
     [
-        (CALLS, NOTES, None),
+        (CALLS, [*NOTES, held(1, 0.0, 0.1), held(2, 0.2, 0.3)], None),
+        (CALLS, [*NOTES, held(2, 0.1, 0.2), held(1, 0.0, 0.3)], "one lock at the same time"),
         (CALLS[1:], NOTES, "n does not add up"),
         ([*CALLS[:3], replace(CALLS[3], value=None)], NOTES, "linearizable"),
         ([*CALLS[:3], replace(CALLS[3], error="ReadTimeout")], NOTES, "ReadTimeout"),

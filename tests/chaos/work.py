@@ -29,6 +29,9 @@ from replidict.api.watch import Watch
 TIMEOUT = 60.0
 """How long `Work.stop` waits for the loops to end, in seconds."""
 
+COPIES: dict[str, bool | list[str]] = {"partial": ["n", "copied/"], "none": False, "full": True}
+"""The kinds of attached and connected process, and their values of `copy`."""
+
 
 class Result(NamedTuple):
     """The result of a call: its value, or the name of the error."""
@@ -157,7 +160,7 @@ def count_up(work: Work) -> None:
 FORK, CHILD_DIED, END = signal.SIGUSR1, signal.SIGCHLD, signal.SIGTERM
 
 
-def program(path: str, journals: str) -> None:
+def program(path: str, journals: str, kind: str) -> None:
     """Write until `END` arrives. On each `FORK`, fork a child that does the same."""
     signals = {FORK, CHILD_DIED, END}
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
@@ -168,7 +171,8 @@ def program(path: str, journals: str) -> None:
         work.start(count_up)
         return work
 
-    with ReplicatedDict[Any, Any](path, share=True, timeout=TIMEOUT, options=Options(durability="process")) as d:
+    options = Options(durability="process")
+    with ReplicatedDict[Any, Any](path, share=True, copy=COPIES[kind], timeout=TIMEOUT, options=options) as d:
         work = begin()
         while (received := signal.sigwait(signals)) != END:
             if received == CHILD_DIED:
