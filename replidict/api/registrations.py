@@ -39,6 +39,7 @@ from replidict.errors import (
 )
 from replidict.machine import commands as cmd
 from replidict.machine.equality import canonical_key
+from replidict.machine.outcomes import Item
 from replidict.operations.arguments import ttl_of
 from replidict.operations.operations import PLAIN, Modifiers
 from replidict.options import Seconds
@@ -249,7 +250,8 @@ class BaseRegistration(Unpicklable, Generic[V]):
     def _begin(self, waiter: Waiter, value: V) -> Steps[None]:
         try:
             yield from waiter.until_loaded(self._timeout)
-            if not (yield from self._store(waiter, value)):
+            present = yield from self._operations.fetch_unknown(waiter, self._key, self._timeout)
+            if not (yield from self._store(waiter, value, present)):
                 raise OutcomeUnknown(
                     f"{brief(self._key)} was not registered within {rounded(self._timeout)} s, because "
                     f"{why_unanswered(self._copy, self._timeout)}. If the key still gets written, it is deleted again"
@@ -267,12 +269,12 @@ class BaseRegistration(Unpicklable, Generic[V]):
                 f"{why_unanswered(self._copy, self._timeout)}. The registration will write it as soon as it can"
             )
 
-    def _store(self, waiter: Waiter, value: V) -> Steps[bool]:
+    def _store(self, waiter: Waiter, value: V, present: Item | None = None) -> Steps[bool]:
         """Make `value` the latest value. Returns whether it was stored in time."""
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "this value was not registered")
         update = _Update(waiter)
-        self._keeper.store(self._operations.put(self._key, value, PLAIN), update)
+        self._keeper.store(self._operations.put(self._key, value, PLAIN, present), update)
         is_answered = yield from update.wait(self._timeout)
         if update.error is not None:
             raise_copy(update.error)

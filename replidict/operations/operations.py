@@ -231,6 +231,9 @@ class Modifiers(NamedTuple):
 
 PLAIN = Modifiers()
 
+UNCOPIED_RESULTS = 32
+"""How many writes of one batch may return a value that is not copied, and whose size is therefore unknown."""
+
 ANY_REVISION: Any = object()
 """Makes a delete unconditional. None must not do that, because `set_if` returns None if the key is somebody else's."""
 
@@ -253,11 +256,18 @@ class Operations(Generic[K, V]):
     def _find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
         return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
 
-    def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
-        """Return a write that stores a value unconditionally. It keeps only the unknown fields that this copy has."""
+    def fetch_unknown(self, waiter: Waiter, key: K, seconds: float) -> Steps[Item | None]:
+        """Return the item of a key for `put`, if it is not copied and its unknown fields must be kept."""
+        if not self._values.keeps_unknown or self._keyspace.query_for(key) is None:
+            return None
+        return (yield from self._find(waiter, self._keyspace.encode(key), seconds))
+
+    def put(self, key: K, value: V, modifiers: Modifiers, present: Item | None = None) -> Prepared:
+        """Return a write that stores a value unconditionally. It keeps only the unknown fields that `present` has, or
+        else this copy."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
         if self._values.converter is not None:
-            data = self._values.over(self._keyspace.peek(key), data, key)
+            data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key)
         operation: cmd.Operation = cmd.Put(encoded, data)
         if modifiers.keep_ttl:
             operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
@@ -435,9 +445,11 @@ class Operations(Generic[K, V]):
         """Return the size of a key's encoded value, as far as it is known without blocking.
 
         The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
-        next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
+        next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers. For the
+        same reason, a value that is not copied counts as at least a fixed part of a batch.
         """
-        return len(self._keyspace.peek(key) or b"")
+        least = 0 if self._keyspace.query_for(key) is None else self._options.max_command_bytes // UNCOPIED_RESULTS
+        return max(len(self._keyspace.peek(key) or b""), least)
 
     def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""

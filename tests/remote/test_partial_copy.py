@@ -8,6 +8,7 @@ import time
 import uuid
 import warnings
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 
 import pytest
 
@@ -20,7 +21,7 @@ from replidict import (
     StorageError,
     TransactionConflict,
 )
-from replidict.copy.effects import decode_effects
+from replidict.copy.effects import BatchOutcome, decode_effects
 from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
 from replidict.operations import answers
@@ -339,3 +340,27 @@ def test_a_forked_child_copies_the_same_keys_and_drops_the_watches_quietly(tmp_p
         os.waitpid(child, 0)
         with watches[0] as watch:
             assert watch.next(60).events[0].value == (1, 2, ["a"], 0)
+
+
+@in_a_loop
+async def test_one_batch_does_not_return_an_uncopied_value_to_hundreds_of_callers(node, connect, monkeypatch):
+    """All nodes store the results of a batch, and the process doesn't know how large the value is."""
+    d = connect(False)
+    _, effects = messages_of(d, monkeypatch)
+    with standing_still(d):
+        calls = asyncio.gather(*(d.aio.setdefault("users/1") for _ in range(300)))
+        await asyncio.sleep(0)
+    assert await calls == ["alice"] * 300
+    assert max(len(each.results) for each in effects if isinstance(each, BatchOutcome)) <= 32
+
+
+def test_a_registration_keeps_the_unknown_fields_of_a_key_that_is_not_copied(node, connect):
+    @dataclass
+    class Service:
+        port: int
+
+    node["services/a"] = {"port": 1, "zone": "west"}
+    with connect(False).sub("services/", type=Service, keep_unknown=True).register("a", Service(2)) as registration:
+        assert node.get("services/a", linearizable=True) == {"port": 2, "zone": "west"}
+        registration.update(Service(3))
+        assert node.get("services/a", linearizable=True) == {"port": 3, "zone": "west"}
