@@ -65,11 +65,6 @@ class KeyIndex:
         """How many changes are queued for the next reader."""
         return len(self._queue)
 
-    @property
-    def is_behind(self) -> bool:
-        """Whether `advance` has more than a little work to do."""
-        return bool(self._unsorted) or (self.filled and len(self._queue) > SORT_AT_ONCE)
-
     def fill(self, held: Mapping[Hashable, Item]) -> None:
         """Sort the keys in `held`, a copy of the map that was made after this index was registered (rule 2)."""
         self._texts = _sorted_list(key for key in held if type(key) is str)

@@ -32,6 +32,7 @@ from replidict.machine.digest import StateDigest
 from replidict.machine.equality import canonical_key, canonical_key_of, canonical_keys, key_at
 from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
 from replidict.machine.key_range import KeyRange
+from replidict.machine.key_runs import KeyRuns
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 from replidict.runtime.long_work import free, paced
@@ -297,6 +298,7 @@ class KeyMap:
         """What readers use: `items` itself, an `Overlay` or a `StandIn`."""
         self.key_index: KeyIndex | None = None
         """The sorted keys, or None until a page of keys is requested."""
+        self.key_runs = KeyRuns(self.items)
         self.revision = self.settled = 0
         self.applied_index = 0
         self.coordination = CoordinationState(self.remove_all)
@@ -416,7 +418,7 @@ class KeyMap:
         self.items = items
         if shown:
             self.readable = items
-        self.key_index = None
+        self.key_index, self.key_runs = None, KeyRuns(items)
         free(old)
 
     def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
@@ -571,14 +573,14 @@ class KeyMap:
         self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
         self._events = []
 
-    def advance_index(self, most: int = ADVANCE_AT_ONCE) -> None:
-        """Bring the index up to `most` keys closer to being usable by `few_in`. A step costs about as much as a scan of
-        all keys, or less. A small map needs no index."""
+    def advance_index(self) -> None:
+        """Bring the index a step closer to being usable by `few_in`. A step costs about as much as a scan of all keys,
+        or less. A small map needs no index."""
         if len(self.items) > INDEX_COST**2:
             index = self.key_index
             if index is None:
                 index = self.key_index = KeyIndex(self.items)
-            index.advance(self.items, min(len(self.items) // INDEX_COST, most))
+            index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
 
     def few_in(self, keys: KeyRange) -> list[str] | None:
         """Return the keys of a range in insertion order, or None if a full scan would be faster."""

@@ -20,7 +20,6 @@ from replidict.copy.loop import LONGEST_PAUSE
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
-from replidict.machine.key_index import SORT_AT_ONCE
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
@@ -113,8 +112,6 @@ class RaftNode(DictCopy, EngineListener):
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
         self.observers: tuple[ApplyObserver, ...] = ()
-        self.keeps_index = False
-        """Whether to keep the keys sorted, so that the few keys of a partial copy can be found at once."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = -inf
@@ -355,8 +352,8 @@ class RaftNode(DictCopy, EngineListener):
             self.store.note_applied(engine.state.last_applied)
             self.scrubber.step()
             self.shrinker.step()
-            if self.keeps_index:
-                self._advance_index()
+            if self.machine.key_runs.advance(self.machine.next_position):
+                engine.needs_full_step = True
             self._timers_due = min(
                 engine.timers_due(),
                 self.cluster_clock.next_deadline(),
@@ -367,12 +364,6 @@ class RaftNode(DictCopy, EngineListener):
             )
         elif self.store.table.leftover:
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
-
-    def _advance_index(self) -> None:
-        machine = self.machine
-        machine.advance_index(SORT_AT_ONCE)
-        if machine.key_index is not None and machine.key_index.is_behind:
-            self.engine.needs_full_step = True
 
     @override
     def become_read_only(self, why: str) -> None:

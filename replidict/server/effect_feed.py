@@ -75,17 +75,18 @@ class Gathering:
     """Collects the items in some ranges, or all items, as they are now. In a large dict, that takes several steps."""
 
     def __init__(self, machine: StateMachine, ranges: Sequence[KeyRange] | None) -> None:
-        self.items: list[Item] = []
+        # The garbage collector would search one long list again and again, and freeing it would be a long step.
+        self._parts: deque[tuple[Item, ...]] = deque()
         self._bounds = None if ranges is None else [each.bounds() for each in ranges]
         self._rest: Iterator[tuple[Hashable, Item]] | None = None
         if ranges is not None and (few := _few_in(machine, ranges)) is not None:
-            self.items = [machine.items[key] for key in few]
+            self._parts.append(few)
         else:
             self._rest = iter(machine.pairs())
 
     @property
     def is_done(self) -> bool:
-        """Whether `items` is complete."""
+        """Whether all items are collected."""
         return self._rest is None
 
     def advance(self) -> None:
@@ -93,30 +94,33 @@ class Gathering:
         part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
         if len(part) < SEARCH_AT_ONCE:
             self._rest = None
-        if self._bounds is None:
-            self.items += [item for _, item in part]
+        found = [item for _, item in part] if self._bounds is None else []
         for first, behind in self._bounds or ():
-            self.items += [
+            found += [
                 item for key, item in part if type(key) is str and first <= key and (behind is None or key < behind)
             ]
+        self._parts.append(tuple(found))
 
     def wait(self) -> Iterator[None]:
         """Yield None until all items are collected."""
         while not self.is_done:
             yield None
 
+    def take(self) -> Iterator[Item]:
+        """Yield the collected items, and forget them."""
+        while self._parts:
+            yield from self._parts.popleft()
 
-def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> list[str] | None:
-    """Return the keys in these ranges, or None if there are many, or if the sorted index can't be used right now."""
-    index, found = machine.key_index, list[str]()
+
+def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
+    """Return the items in these ranges, or None if they can't be found in one step."""
+    found: list[Item] = []
     for each in ranges:
-        if index is None or not index.filled or index.queued > SEARCH_AT_ONCE:
+        items = machine.key_runs.within(each, 5 * SEARCH_AT_ONCE - len(found), machine.next_position)
+        if items is None:
             return None
-        keys = index.within(each, SEARCH_AT_ONCE + 1 - len(found), timeout=0.0)
-        if keys is None or len(found) + len(keys) > SEARCH_AT_ONCE:
-            return None
-        found += keys + each.among(machine.hidden)
-    return found
+        found += items
+    return tuple(found)
 
 
 class EffectFeeds:
@@ -232,7 +236,6 @@ class EffectFeed:
         for prefix in {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}:
             self._prefixes += (prefix,)
             self._taps[prefix] = Tap(history, Interest(prefix=prefix), self._notify, history.newest, is_watch=False)
-            self._node.keeps_index = True
             _add(feeds.of_prefix, prefix, self)
         self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
         for number, encoded in wanted.pins:
@@ -482,7 +485,7 @@ class EffectFeed:
         self._changed_leases |= self._leases
         self._changed_requests |= dict.fromkeys(self._requests)
         gathering = self._gather([KeyRange(prefix) for prefix in self._prefixes])
-        return chain(gathering.wait(), self._rows(gathering.items))
+        return chain(gathering.wait(), self._rows(gathering.take()))
 
     def _gather(self, ranges: Sequence[KeyRange] | None) -> Gathering:
         gathering = Gathering(self._machine, ranges)
@@ -613,9 +616,8 @@ class EffectFeed:
         if isinstance(query, Pairs) and query.limit is None:
             after = None if query.after is None else unpack_text(query.after)
             ranges = None if query.prefix is None else [range_after(unpack_text(query.prefix), after, query.reverse)]
-            self._node.keeps_index = self._node.keeps_index or bool(query.prefix)
             gathering = self._gather(ranges)
-            rows = (row_of(machine, item, query.values) for item in gathering.items)
+            rows = (row_of(machine, item, query.values) for item in gathering.take())
             self._pages = chain(gathering.wait(), self._paged(fx.Answer(number, machine.revision), rows, 0))
         elif len(machine.items) <= SEARCH_AT_ONCE:
             self._on_scanned(self._answer(number, query))

@@ -14,12 +14,13 @@ from hypothesis import strategies as st
 from replidict.copy import key_ranges
 from replidict.copy.key_ranges import keys_in_order, pairs_in_order, within_a_step
 from replidict.machine import commands as cmd
-from replidict.machine import key_map
+from replidict.machine import key_map, key_runs
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import LoadedState, StateMachine
-from tests.support.clusters import Dict
+from tests.support.clusters import Dict, wait_until
 from tests.support.internals import copy_of
 from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put
@@ -270,3 +271,38 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
     monkeypatch.setattr(KeyIndex, "texts", disturbed)
     revision, pairs = pairs_in_order(copy_of(d).machine, "k1", "k10", 3)
     assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision
+
+
+@given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
+def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
+    """That holds however far the sorting has got."""
+    machine, keys = opened(), KeyRange(prefix)
+    with mock.patch.object(key_runs, "RUN", 2):
+        for operations in rounds:
+            perform(machine, *operations)
+            machine.key_runs.advance(machine.next_position)
+            found = machine.key_runs.within(keys, 100, machine.next_position)
+            assert sorted(found, key=lambda item: item.position) == [*map(machine.items.get, keys.among(machine.items))]
+
+
+def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a queue that is never long would fill the memory."""
+    monkeypatch.setattr(key_runs, "RUN", 2)
+    machine = holding(*(put(f"kept/{number}", 1) for number in range(5)))
+    for number in range(200):
+        perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
+        while machine.key_runs.advance(machine.next_position):
+            pass
+        assert machine.key_runs.within(KeyRange(""), 3 * len(machine.items), machine.next_position) is not None
+
+
+def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It sorts new keys without being asked."""
+    monkeypatch.setattr(key_runs, "UNSORTED_MAX", key_runs.RUN)
+    d.update({"flags/a": 1} | {f"users/{number}": 1 for number in range(2 * key_runs.RUN)})
+    node = copy_of(d)
+
+    def find() -> list[Item] | None:
+        return node.machine.key_runs.within(KeyRange("flags/"), 10, node.machine.next_position)
+
+    wait_until(lambda: node.call_and_wait(find) == [node.machine.items["flags/a"]], "the keys are sorted")
