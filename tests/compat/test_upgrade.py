@@ -26,6 +26,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.version import EARLIER_LEVELS, LEVEL, __version__
 from tests.compat import old_release
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
 
 pytestmark = pytest.mark.slow
@@ -239,6 +240,40 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
         assert re.search(rb"this program has release 0.4.0 of replidict.*upgrade it", late.stderr), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
+
+
+def test_a_program_copies_everything_below_the_level_for_partial_copies(
+    make: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It does so with a node of either release, and carries on when the level rises. Later programs copy less."""
+    make.on_open = [("replidict.api.internals", "let_attach")]
+    addresses = own_addresses(2)
+    first, second = make.cluster(addresses)
+    first.do("set", "users/1", "alice")
+    with ExitStack() as opened:
+
+        def programs() -> list[ReplicatedDict[str, object]]:
+            return [
+                opened.enter_context(ReplicatedDict.connect(addresses[0], copy="flags/", timeout=60)),
+                opened.enter_context(ReplicatedDict(first.path, share=True, copy=False, timeout=60)),
+            ]
+
+        def copies_everything(d: ReplicatedDict[str, object]) -> bool:
+            assert d.get("users/1", linearizable=True) == d.transact(lambda t: t["users/1"]) == "alice"
+            return "users/1" in copy_of(d).machine.items
+
+        early = programs()
+        watches = [opened.enter_context(d.watch("users/2")) for d in early]
+        upgrade(first, kill=False)
+        early += programs()
+        assert all(map(copies_everything, early))
+        wait_until(lambda: caplog.text.count("copies the whole dict, in spite of copy=") == 4, "each has warned")
+        upgrade(second, kill=False)
+        wait_until_raised(first, second)
+        late = programs()
+        assert all(map(copies_everything, early)) and not any(map(copies_everything, late))
+        late[0]["users/2"] = "bob"
+        assert [change.events[0].value for watch in watches if (change := watch.next(60))] == ["bob", "bob"]
 
 
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
