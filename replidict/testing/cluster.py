@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -31,18 +33,27 @@ PORTS = range(15_000, 32_000)
 """The ports to choose from. They are below the range that operating systems use for outgoing connections."""
 
 _draw = random.SystemRandom()
+_recent: deque[int] = deque(maxlen=64)
 
 
 def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
-    """Return loopback addresses with free ports. Another process may take such a port before it is used."""
-    found: list[str] = []
+    """Return loopback addresses with free ports.
+
+    A port stays free until its node starts. So the most recent ports are not returned again, and each worker of
+    pytest-xdist has its own. Another program may still take one.
+    """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw") or 0)
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    own, found = ports[worker % workers :: workers], list[int]()
+    avoided = [*_recent][: len(own) // 2]
     while len(found) < count:
-        address = f"127.0.0.1:{_draw.choice(ports)}"
-        if address not in found:
+        port = _draw.choice(own)
+        if port not in found and port not in avoided:
             with socket.socket() as probe, suppress(OSError):  # the port is in use
-                probe.bind(split_address(address))
-                found.append(address)
-    return found
+                probe.bind(("127.0.0.1", port))
+                found.append(port)
+    _recent.extendleft(found)
+    return [f"127.0.0.1:{port}" for port in found]
 
 
 def reserve(address: str) -> socket.socket:

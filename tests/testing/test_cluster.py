@@ -26,6 +26,7 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.testing import Cluster, fail_next, steal_lock
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.pages import python_blocks
@@ -367,3 +368,13 @@ def test_the_plugin_loads_nothing_of_the_package() -> None:
     program = f"import sys, {plugin}; print([each for each in sys.modules if each.startswith('replidict')])"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
+
+
+def test_a_port_is_not_given_out_twice_before_its_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds for the calls of one process, and for the workers of pytest-xdist."""
+    monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", "2")
+    found = []
+    for worker in ("gw0", "gw1"):
+        monkeypatch.setenv("PYTEST_XDIST_WORKER", worker)
+        found += [free_addresses(1, range(14_000, 14_200))[0] for _ in range(50)]
+    assert len(set(found)) == 100
