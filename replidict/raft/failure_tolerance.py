@@ -4,8 +4,8 @@ Rules:
 
 1. Only the leader knows how far each voter is, so it counts, and sends the result with every `AppendEntries`. A node
    that has no connection to a leader reports 0.
-2. A voter counts only if it could help to commit the next write: it is connected, answers, keeps up with the log, and
-   has room on its disk.
+2. A voter counts only if it could help to commit the next write: it is connected, answers, keeps up with the log, has
+   room on its disk, and has not said that it is closing.
 3. The leader may be among the voters that are lost. So one of the rest must be connected to a majority.
 """
 
@@ -62,7 +62,7 @@ class FailureTolerance:
         """Rule 2. A peer that has just connected is `probing` until it has answered."""
         state = self._state
         answers = peer.connected and not peer.probing and state.clock() - peer.heard_at < state.options.election_timeout
-        return answers and peer.match_index >= self._required and not peer.disk_full
+        return answers and peer.match_index >= self._required and not (peer.disk_full or peer.closing)
 
 
 def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from replidict.options import Options
 from replidict.raft.failure_tolerance import tolerated
 from replidict.raft.replication import Follower
+from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, leader, put, until
 
@@ -56,6 +57,18 @@ def test_a_voter_that_answers_but_stays_behind_does_not_count(five, monkeypatch)
         put(first, 1)
         all_report(cluster, 1)
     all_report(cluster, 2)
+
+
+def test_a_voter_that_is_closing_does_not_count():
+    """The first process of a container runs on after SIGTERM, until it is killed. Nobody may be stopped meanwhile."""
+    with new_cluster(1, 3, Options()) as cluster:
+        _, (closing, _), _ = start(cluster, standbys=0)
+        all_report(cluster, 1)
+        closing.node.call(closing.node.engine.autopilot.prepare_to_stop)
+        all_report(cluster, 0)
+        closing.crash()
+        closing.start()
+        all_report(cluster, 1)
 
 
 def test_a_member_that_is_cut_off_reports_none(five):
