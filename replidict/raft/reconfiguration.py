@@ -281,7 +281,9 @@ class Reconfiguration:
         if address in members.voters and not change.voter:
             return "never", f"{address} is a voter: remove it first, then let it join with voter=False"
         if address not in members.all and self._state.store.format.level >= MOVING_LEVEL:
-            members = members.freeing(address, change.node_id)
+            if change.node_id is None and address in members.identities:  # an operator adds a forgotten member again
+                node_ids[address] = members.identities[address]
+            members = members.freeing(address, node_ids.get(address))
         learners, readers = members.learners, members.readers - {address}
         if address not in members.voters:
             learners |= {address}

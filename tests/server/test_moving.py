@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict import Options, RemovedError, ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
@@ -87,6 +87,7 @@ def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(getattr(first, call), c)
         machines.open(1, c)
+        wait_until(lambda: first.status().connected == (c,), "the first two have met")
         machines.open(2, b)
         waiting.result()
     if call == "remove_peer":
@@ -123,6 +124,22 @@ def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
         d["key"] = "value"
         with pytest.raises(ValueError, match=f"is running at {old}, not at {new}.*stop all programs"):
             ReplicatedDict(tmp_path, address=new, **how)
+
+
+def test_adding_a_forgotten_member_adds_that_node_where_it_was_last(machines):
+    """It doesn't add an unknown node at the member's first address, which would never be forgotten."""
+    a, old, new = free_addresses(3)
+    how = {"voter_count": 1, "discover": [a], "options": Options(replace_after=1, forget_after=1), **credentials()}
+    with ReplicatedDict(machines.root / "first", address=a, **how) as first:
+        first["key"] = "value"
+        for address in (old, new):
+            with ReplicatedDict(machines.root / "second", address=address, **how) as second:
+                assert second.get("key", linearizable=True) == "value"
+        wait_until(lambda: not first.status().peers, "it is forgotten")
+        first.add_peer(new)
+        assert first.status().peers == (new,)
+        with ReplicatedDict(machines.root / "second", address=new, **how) as second:
+            assert second.get("key", linearizable=True) == "value" and first.status().peers == (new,)
 
 
 def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
