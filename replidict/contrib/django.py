@@ -29,7 +29,7 @@ from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.contrib.entries import EntriesRead, TimedEntries, copy_for, ttl_of
+from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, copy_for, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
@@ -188,8 +188,9 @@ class ReplidictCache(BaseCache):
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically (rule 2). The key keeps its timeout."""
         made, entries = self.make_and_validate_key(key, version), self._entries
-        if not delta or made not in (seen := entries.read([made])):
-            seen = entries.read([made], linearizable=True)  # this read decides the answer
+        with before_a_write():
+            if not delta or made not in (seen := entries.read([made])):
+                seen = entries.read([made], linearizable=True)  # this read decides the answer
         try:
             if made in seen:
                 return entries.d.increment(made, delta, default=_NO_SUMMAND) if delta else seen.get(made) + delta
@@ -219,6 +220,7 @@ class ReplidictCache(BaseCache):
         for prefix in (PLAIN, PICKLED):
             self._entries.clear(prefix)
 
+    @before_a_write()
     def _make_room(self, keys: Collection[str]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""

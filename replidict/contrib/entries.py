@@ -59,12 +59,17 @@ def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
     return entry_ends is not None and deadline_ends is not None and entry_ends <= deadline_ends + TOLERANCE
 
 
+class NotSent(NotCommitted, ReadTimeout):
+    """A write was not sent, because the read before it has timed out."""
+
+
 @contextmanager
-def _before_a_write() -> Iterator[None]:
+def before_a_write() -> Iterator[None]:
+    """Let a write fail with `NotCommitted` if no node answers its read, as it does in a process that copies the key."""
     try:
         yield
     except ReadTimeout as error:
-        raise NotCommitted(f"this write was not sent, because it needs a read first: {error}") from None
+        raise NotSent(f"this write was not sent, because it needs a read first: {error}") from None
 
 
 class EntriesRead:
@@ -192,7 +197,7 @@ class TimedEntries:
             return key not in self.read([key], linearizable=True)
         # A transaction could store the deadline in the same command, but it can't hold a large value beside it.
         while not self.d.add(key, value, ttl=ttl, timeout=self._timeout):
-            with _before_a_write():
+            with before_a_write():
                 if not self.read([key]).is_overdue(key):
                     return False
             self.d.transact(self._remove_overdue, key, timeout=self._timeout)
@@ -215,7 +220,7 @@ class TimedEntries:
 
         An existing counter is changed without a transaction, so that concurrent increments don't conflict.
         """
-        with _before_a_write():
+        with before_a_write():
             if key not in self.read([key]) and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
@@ -226,7 +231,7 @@ class TimedEntries:
     async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
         """See `increment`."""
         a = self.d.aio
-        with _before_a_write():
+        with before_a_write():
             is_absent = key not in await self.aread([key])
             if is_absent and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by

@@ -25,7 +25,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
+from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import argument_of, linearizable_of, opener
 
@@ -175,7 +175,9 @@ class ReplidictStorage(
 
     @override
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._open().transact(self._acquire_moving, key, limit, expiry, amount, timeout=self._timeout)
+        d = self._open()
+        with before_a_write():
+            return d.transact(self._acquire_moving, key, limit, expiry, amount, timeout=self._timeout)
 
     def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
@@ -201,7 +203,9 @@ class ReplidictStorage(
 
     @override
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._open().transact(self._acquire_sliding, key, limit, expiry, amount, timeout=self._timeout)
+        d = self._open()
+        with before_a_write():
+            return d.transact(self._acquire_sliding, key, limit, expiry, amount, timeout=self._timeout)
 
     def _acquire_sliding(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a sliding window, unless that would exceed the limit. Returns whether they were added."""
@@ -297,7 +301,8 @@ class AsyncReplidictStorage(
     @override
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         a, body = await self._open(), self._sync._acquire_moving
-        return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
+        with before_a_write():
+            return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
 
     @override
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
@@ -308,7 +313,8 @@ class AsyncReplidictStorage(
     @override
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         a, body = await self._open(), self._sync._acquire_sliding
-        return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
+        with before_a_write():
+            return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
 
     @override
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:

@@ -2,7 +2,8 @@
 process, all adapters with the same directory or the same addresses share one dict.
 
 A shared dict copies what any of its adapters needs. If an adapter is created later and needs more, its first call
-replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end.
+replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end. A
+program that keeps creating adapters, for instance one for each customer, soon gets a dict that copies everything.
 
 A connected dict stops for good if its cluster is restored or founded again. Its adapters then connect again.
 
@@ -16,6 +17,7 @@ import os
 import sys
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -39,6 +41,9 @@ CATCH_UP_WITHIN = 2.0
 GRACE = 6
 """For how many times its `timeout` a dict stays open after it was replaced. A call of an adapter has fewer steps."""
 
+REPLACEMENTS = 3
+"""How often a dict is replaced at most. Its last replacement copies everything."""
+
 
 @dataclass(frozen=True)
 class Source:
@@ -54,7 +59,8 @@ class Source:
 
 _opened: dict[str, tuple[Source, ReplicatedDict[str, Any]]] = {}
 _needed: dict[str, set[str]] = {}  # the prefixes of all adapters, by place
-_replaced: list[tuple[ReplicatedDict[str, Any], threading.Timer]] = []
+_replacements = Counter[str]()  # by place
+_replaced: dict[threading.Timer, ReplicatedDict[str, Any]] = {}  # until each timer has closed its dict
 _opening = threading.RLock()
 _stopped: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
 
@@ -165,17 +171,28 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
         old = None
     needed = _needed.setdefault(source.place, set())
     needed.update(source.prefixes)
-    source = replace(source, prefixes=tuple(needed))
+    is_last = _replacements[source.place] + (old is not None) >= REPLACEMENTS
+    source = replace(source, prefixes=("",) if is_last else tuple(needed))
     d = open_dict(**source.arguments, copy=source.prefixes)
     if old is not None:
         with suppress(ReplidictError):
             d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
-        timer = threading.Timer(min(GRACE * _timeout_of(source), threading.TIMEOUT_MAX), old.close)
-        timer.daemon = True
-        timer.start()
-        _replaced.append((old, timer))
+        _close_later(old, GRACE * _timeout_of(source))
+        _replacements[source.place] += 1
     _opened[source.place] = source, d
     return d
+
+
+def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
+    timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), _close_replaced)
+    timer.args, timer.daemon, _replaced[timer] = [timer], True, d
+    timer.start()
+
+
+def _close_replaced(timer: threading.Timer) -> None:
+    if (d := _replaced.get(timer)) is not None:
+        d.close()
+        _replaced.pop(timer, None)
 
 
 class Opener:
@@ -288,11 +305,11 @@ def close_all() -> None:
     """Close the dicts that adapters have opened in this process. An adapter that is used afterwards opens its dict
     again. This function is also called at exit."""
     _needed.clear()
-    while _replaced:
-        d, timer = _replaced.pop()
+    _replacements.clear()
+    for timer in list(_replaced):
         timer.cancel()
         timer.join()
-        d.close()
+        _close_replaced(timer)
     while _opened:
         _opened.popitem()[1][1].close()
 

@@ -14,10 +14,11 @@ from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler
 from replidict.contrib.key_value import ReplidictStore
-from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.prometheus import Collector
 from replidict.testing import fail_next, steal_lock
 from tests.support.adapters import close_dicts as close_dicts
+from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.internals import copy_of
 
@@ -110,9 +111,39 @@ def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch)
     late = ReplidictCache(connect=address, prefix="late/", linearizable=False)
     late.set("page", 3)
     assert sessions._open() is late._open() is not first and sessions.get("session") == 1
-    wait_until(lambda: first.status().role == "stopped", "the first dict is closed")
+    wait_until(lambda: first.status().role == "stopped" and not opened._replaced, "the first dict is closed and freed")
     node.close()
     assert (pages.get("page"), late.get("page")) == (2, 3)
+
+
+def test_a_cache_for_each_customer_does_not_open_a_connection_for_each(node, address):
+    dicts = []
+    for customer in range(10):
+        cache = ReplidictCache(connect=address, prefix=f"{customer}/", linearizable=False)
+        cache.set("page", customer)
+        dicts.append(cache._open())
+    assert len({*map(id, dicts)}) == 1 + opened.REPLACEMENTS and cache.get("page") == 9
+
+
+def test_writes_that_read_first_are_not_committed_in_an_outage(node, address):
+    """They fail like other writes, so that a program knows that it may repeat them."""
+    with ReplicatedDict.connect(address, copy=False, timeout=60) as d:
+        cache = django_cache(d, MAX_ENTRIES=10)
+        limit, awaited = (storage(d=d, timeout=0.01) for storage in (ReplidictStorage, AsyncReplidictStorage))
+        node.close()
+        d._core.timeout = copy_of(d).timeout = 0.01
+        for write in (
+            lambda: cache.set("k", 1),
+            lambda: cache.add("k", 1),
+            lambda: cache.incr("k"),
+            lambda: limit.incr("k", 60),
+            lambda: limit.acquire_entry("k", 5, 60),
+            lambda: limit.acquire_sliding_window_entry("k", 5, 60),
+            lambda: asyncio.run(awaited.acquire_entry("k", 5, 60)),
+            lambda: asyncio.run(awaited.acquire_sliding_window_entry("k", 5, 60)),
+        ):
+            with pytest.raises(NotCommitted):
+                write()
 
 
 def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address):
