@@ -43,6 +43,7 @@ from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
+from replidict.operations.answers import asking
 from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
@@ -267,7 +268,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     async def snapshot(self) -> dict[K, V]:
         """Return a consistent snapshot of this node's copy as a plain dict. Another thread decodes the values."""
-        return await in_thread(self.sync.snapshot)
+        core = self._core
+        await self._catch_up(False, None, None)
+        if core.copy.copies(core.keyspace.prefix):
+            return await in_thread(self.sync.snapshot)
+        answer = await self._driver.run(asking, core.keyspace.query_for_all(), core.timeout)  # this can be cancelled
+        return await in_thread(lambda: self.sync._decoded(core.keyspace.items_in(answer)))
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -510,9 +516,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             snapshot [('settings/theme', 'dark')]
         """
         core = self._core
-        if (
-            not snapshot or core.copy.may_be_partial
-        ):  # the watch needs the current revision, so it waits like a plain read
+        if not snapshot:  # the watch needs the current revision, so it waits like a plain read
             core.await_loaded()
         if core.copy.is_readable:
             warn_of_pattern(core.keyspace, key, prefix)
@@ -611,9 +615,11 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         current = True
                         body.check()
                 if answers is not None and answers.missing is not None:
-                    await self._driver.run(answers.fetch, tries.seconds_left())
-                    continue
-                if body.error is None:
+                    if (changed := answers.changed_between_runs(body.state.reads)) is None:
+                        await self._driver.run(answers.fetch, core.seconds(timeout), tries.is_late())
+                        continue
+                    keys = tuple(changed)
+                elif body.error is None:
                     try:
                         await self._driver.run(body.state.commit, tries.seconds(), token, tries.before_commit)
                         return result

@@ -21,7 +21,7 @@ from replidict.errors import DecodingError, LeaseLost, LockLost, NotCommitted, O
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
-from replidict.operations.entries import check_state
+from replidict.operations.entries import STATES, check_state
 from replidict.operations.queues import adopting, change_job, destroy
 from replidict.options import Seconds, as_seconds
 
@@ -453,7 +453,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         if limit is not None:
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
         check_state(state)
-        found = []
+        state, found = None if state is None else STATES[STATES.index(state)], []  # a subclass can't be sent
         for row in self._core.keyspace.ask(Jobs(self._prefix, state, after, limit)).rows:
             job = row.job
             assert job is not None

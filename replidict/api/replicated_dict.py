@@ -555,7 +555,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core.await_loaded()
         if core.copy.lacks_data:
             core.run(Waiter.until_it_has_data, core.timeout)
-        return {key: self._decode(key, item.value) for key, item in core.keyspace.items().items()}  # type: ignore[misc]
+        return self._decoded(core.keyspace.items())
+
+    def _decoded(self, items: Mapping[Any, Item]) -> dict[K, V]:
+        return {key: self._decode(key, item.value) for key, item in items.items()}
 
     @overload
     def scan(

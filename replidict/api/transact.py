@@ -194,9 +194,9 @@ class Attempts:
         """How long this attempt may wait for its writes to commit, in seconds."""
         return self._seconds if self._runs == 1 else max(self._deadline - self._clock(), 0.0)
 
-    def seconds_left(self) -> float:
-        """How long it is until the deadline of the whole call, in seconds."""
-        return self._deadline - self._clock()
+    def is_late(self) -> bool:
+        """Whether the deadline of the whole call has passed."""
+        return self._clock() >= self._deadline
 
     def before_commit(self, read: Iterable[Hashable]) -> None:
         """Called just before the writes are sent. `read` contains the keys on which the transaction depends. Releases
@@ -205,7 +205,7 @@ class Attempts:
         Raises `TransactionConflict` if other transactions hold locks for these keys and a retry is allowed. Also
         raises it if this is a retry and the deadline has passed. `again` then decides whether to give up.
         """
-        if self._runs > 1 and self._clock() >= self._deadline:
+        if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
         if self._queues and self._runs != self._most:
             others = self._locked(read)

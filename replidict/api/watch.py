@@ -98,7 +98,7 @@ class Change(NamedTuple, Generic[K, V]):
 
 
 class Reader(Generic[Given]):
-    """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `cursor.close`."""
+    """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `close`."""
 
     kind: ClassVar[str]
     """The word for this kind of reader in error messages."""
@@ -114,9 +114,15 @@ class Reader(Generic[Given]):
         self._copy, self._decode, self._wake = core.copy, core.codec.decode, wake
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
+        self._is_closed = False
         self._reached: int | None = None
         """If the reader was asked to resume from a position that the cluster had not reached, this is the position
         that it had reached. Otherwise None."""
+
+    def close(self) -> None:
+        """Close the cursor. Any thread may call this."""
+        self._is_closed = True
+        self.cursor.close()
 
     def _check_if_ahead(self, after: int, newest: Callable[[], int]) -> None:
         """Set `_reached` if `after` is higher than the number that `newest` returns.
@@ -201,6 +207,11 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
+        self._is_early = snapshot and self._copy.may_be_partial and self._copy.is_loading
+        """Whether the cursor is a placeholder. Which kind it must be is not known until the copy is loaded."""
+        if self._is_early:
+            self.cursor = Cursor(self._copy.history, interest, wake, self._copy.history.newest)
+            return
         if after is not None:
             self._check_if_ahead(after, lambda: self._copy.revision)
             try:
@@ -262,7 +273,16 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if looking.done():
             self._looking = None
             looking.result()
+            if self._is_early:
+                self._replace_placeholder()
         return True
+
+    def _replace_placeholder(self) -> None:
+        placeholder, self.cursor = self.cursor, self._copy.cursor(self._interest, self._wake)
+        self._is_early = False
+        placeholder.close()
+        if self._is_closed:  # perhaps by another thread, which has found the placeholder
+            self.cursor.close()
 
     def request_snapshot(self) -> Call[None]:
         """Have the node's thread call `look` as soon as the copy can be read."""
@@ -272,7 +292,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def look(self) -> None:
         """Copy the current state for a snapshot, and continue with the changes after it. Runs in the node's thread,
         between two steps (rule 2)."""
-        if not self.wants_state:
+        if not self.wants_state or self._is_early:
             return
         if self._copy.lacks_data:
             self._awaits_data = True
@@ -412,7 +432,7 @@ class BaseIterator(Unpicklable, Generic[Given]):
 
         Thread-safe and idempotent.
         """
-        self._reader.cursor.close()
+        self._reader.close()
         self._core = None
 
 

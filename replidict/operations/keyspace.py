@@ -174,8 +174,16 @@ class Keyspace:
 
     def fetch_all(self, *, values: bool = True) -> tuple[int, dict[Hashable, Item]]:
         """Like `items`, but always ask, and also return the revision."""
-        answer = self.ask(Pairs(pack_text(self.prefix) if self.prefix else None, values=values))
-        return answer.revision, {self.decode(row.key): row for row in sorted(answer.rows, key=attrgetter("position"))}
+        answer = self.ask(self.query_for_all(values=values))
+        return answer.revision, self.items_in(answer)
+
+    def query_for_all(self, *, values: bool = True) -> Pairs:
+        """Return the query for all keys."""
+        return Pairs(pack_text(self.prefix) if self.prefix else None, values=values)
+
+    def items_in(self, answer: Answer) -> dict[Hashable, Item]:
+        """Return the items of an answer, in insertion order."""
+        return {self.decode(row.key): row for row in sorted(answer.rows, key=attrgetter("position"))}
 
     def pairs(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True
@@ -185,7 +193,8 @@ class Keyspace:
         if self._copy.copies(full_prefix):
             return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
         behind = None if after is None else pack_text(self.prefix + after)
-        answer = self.ask(Pairs(pack_text(full_prefix), behind, limit, bool(reverse), values))
+        most = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
+        answer = self.ask(Pairs(pack_text(full_prefix), behind, most, bool(reverse), values))
         pairs: list[tuple[str, Item]] = [(self.decode(row.key), row) for row in answer.rows]
         return answer.revision, sorted(pairs, key=itemgetter(0), reverse=bool(reverse))
 

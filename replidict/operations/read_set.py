@@ -209,6 +209,14 @@ class ReadSet:
         machine = self._machine
         return machine.revision == machine.settled == revision and machine.readable is readable
 
+    def changed_since(self, earlier: ReadSet) -> list[Hashable] | None:
+        """Return what an earlier run of the same body has also read, but in another state. The result is as for
+        `changed`."""
+        before = dict(earlier.checks)
+        checks = zip(self._seen, self.checks, strict=True)
+        keys = [key for key, (encoded, revision) in checks if before.get(encoded, revision) != revision]
+        return keys if keys or any(earlier.ranges.get(at, seen) != seen for at, seen in self.ranges.items()) else None
+
     def _changed_keys(self, find: Callable[[Hashable], Item | None]) -> list[Hashable]:
         keys = []
         for key, seen in self._seen.items():

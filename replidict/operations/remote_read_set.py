@@ -6,6 +6,7 @@ Rules:
 2. After that, the node checks that a new read fits the earlier ones. A few earlier reads are sent along with each
    query. Many are only sent, in a query of their own, if the revisions don't show that the new read fits.
 3. A coroutine's transaction can't wait in its body. So `Answers` ends the body, which runs again with the answer.
+   If a copied key that it had read has changed meanwhile, the answer is of no use. That counts as a conflict.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class Answers:
         self._known: dict[bytes, Answer] = {}
         self.missing: Query | None = None
         """The query that has ended the body, or None."""
+        self._reads: ReadSet | None = None  # those of the previous run
 
     def ask(self, query: Query, seconds: float | None = None) -> Answer:
         """Return the answer to a query, or raise `Unanswered`."""
@@ -58,11 +60,18 @@ class Answers:
             raise Unanswered(query)
         return answer
 
-    def fetch(self, waiter: Waiter, seconds: float) -> Steps[None]:
-        """Get the missing answer. `seconds` is the time that is left."""
+    def changed_between_runs(self, reads: ReadSet) -> list[Hashable] | None:
+        """Take the reads of a run that was ended, and compare them with those of the previous run. The result is as for
+        `ReadSet.changed`."""
+        earlier, self._reads = self._reads, reads
+        return None if earlier is None else reads.changed_since(earlier)
+
+    def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
+        """Get the missing answer within `seconds`. If the transaction `is_late`, it gets only a few answers, so that a
+        body that reads new keys in each run comes to an end."""
         query, self.missing = self.missing, None
         assert query is not None
-        if seconds <= 0:
+        if is_late and len(self._known) >= FEW:
             raise ReplidictError(
                 f"this transaction ran out of time after reading {len(self._known):,} keys that are not copied, and "
                 "nothing was written. Its function runs again for each such key, so it must read the same keys each "

@@ -21,13 +21,14 @@ from replidict import (
     StorageError,
     TransactionConflict,
 )
+from replidict.api.transact import Attempts
 from replidict.copy.effects import BatchOutcome, decode_effects
 from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
 from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import effect_feed
-from tests.support.aio import in_a_loop
+from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
 
@@ -237,6 +238,40 @@ async def test_the_event_loop_is_never_blocked(connect):
     with pytest.raises(ReplidictError, match=r"await a\.transact"):
         async with a.transaction() as t:
             t.get("users/1")
+
+
+@pytest.mark.parametrize("read", [lambda t: t["flags/a"], lambda t: t.scan("flags/")], ids=["key", "prefix"])
+@in_a_loop
+async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_conflict(connect, read):
+    a = connect("flags/").aio
+
+    async def body(t):
+        read(t)
+        await a.increment("flags/a")
+        t["name"] = t["users/1"]
+
+    with pytest.raises(TransactionConflict, match="in all 3 attempts"):
+        await a.transact(body, attempts=3)
+
+
+@in_a_loop
+async def test_the_runs_of_a_slow_coroutine_do_not_use_up_its_time(connect, monkeypatch):
+    """As in a thread, the timeout applies to each wait of the first attempt."""
+    a = connect("flags/").aio
+    monkeypatch.setattr(Attempts, "is_late", lambda self: True)
+    await a.transact(lambda t: t.set("names", [t["users/1"], t.get("users/2")]))
+    assert await a.get("names") == ["alice", None]
+
+
+@in_a_loop
+async def test_a_snapshot_can_be_cancelled_while_no_node_answers(connect):
+    d = connect(False)
+    with standing_still(d):
+        snapshot = asyncio.ensure_future(d.aio.snapshot())
+        await until(lambda: copy_of(d).reads.new, "it has asked")
+        snapshot.cancel()
+        await asyncio.wait([snapshot], timeout=10)
+        assert snapshot.cancelled()
 
 
 @in_a_loop
