@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import re
 import threading
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
@@ -25,15 +26,16 @@ from replidict import (
     LockTimeout,
     Member,
     NotCommitted,
-    Options,
     ReadTimeout,
     ReplicatedDict,
     TransactionConflict,
     aio,
 )
 from replidict.aio import AsyncDict
-from tests.support.aio import Async, in_a_loop, until
+from tests.support.aio import Async, in_a_loop, never_blocks_a_loop, until
 from tests.support.clusters import (
+    KINDS,
+    QUICK,
     Dict,
     alone,
     cluster,
@@ -52,6 +54,12 @@ def nothing_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
     messages = [record.getMessage() for record in caplog.records if record.name == "asyncio"]
     assert not [text for text in messages if "took" not in text]  # ignore slow callbacks: the machine may be busy
+
+
+@pytest.fixture
+def d(any_dict: Dict) -> Dict:
+    any_dict.barrier()  # an attached dict loads its copy on first use
+    return any_dict
 
 
 @pytest.fixture
@@ -120,16 +128,18 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
 """Calls, in order: method, positional arguments, keyword arguments."""
 
 
-def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
-    """Each method gives the same result as that of `ReplicatedDict`, or raises the same error with the same text."""
+@pytest.mark.parametrize("kind", KINDS)
+def test_it_does_what_the_methods_for_threads_do(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each method gives the same result as that of `ReplicatedDict`, or raises the same error with the same text.
+    None blocks the event loop."""
 
     def outcome(call: Callable[[], Any]) -> object:
         try:
             found = call()
         except Exception as error:  # noqa: BLE001 -- errors of any type are compared
-            return type(error), str(error)
+            return type(error), re.sub(r":\d{5}|\w+\.part", "", str(error))  # without ports and temporary files
         if isinstance(found, tuple) and found and isinstance(found[0], Member):
-            return [replace(member, digest="", digest_index=0) for member in found]  # digests are made now and then
+            return [(member.voter, member.is_leader) for member in found]
         return found
 
     async def call(a: Async, name: str, args: Any, kwargs: Any) -> Any:
@@ -137,7 +147,12 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
         assert inspect.isawaitable(result)
         return await result
 
-    with Dict(tmp_path / "one") as one, Dict(tmp_path / "two") as two, asyncio.Runner(debug=True) as runner:
+    with (
+        alone(tmp_path / "one", kind, options=QUICK, timeout=60) as one,
+        alone(tmp_path / "two", kind, options=QUICK, timeout=60) as two,
+        asyncio.Runner(debug=True) as runner,
+    ):
+        never_blocks_a_loop(two, monkeypatch)
         for name, args, kwargs in OPERATIONS:
             expected = outcome(lambda: getattr(one, name)(*args, **kwargs))  # noqa: B023
             found = outcome(lambda: runner.run(call(two.aio, name, args, kwargs)))  # noqa: B023
@@ -166,6 +181,7 @@ def test_no_method_is_missing() -> None:
     assert {inspect.signature(each).return_annotation for each in (aio.open, aio.attach, aio.connect)} == {"Opening"}
 
 
+@pytest.mark.needs_copy("a read that needs the node must be awaited")
 def test_reads_of_memory_need_no_await(d: Dict) -> None:
     """Plain reads are those of the dict. `d.aio` is always the same object, and `sync` is the dict."""
     d.update({"a": 1, "b": 2})
@@ -194,8 +210,10 @@ async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> 
 
 
 @in_a_loop
-async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An event loop is woken once for all answers of a step of the node, and no thread is started."""
+async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An event loop is woken once for all answers of a step of the node, and no thread is started. The
+    node is embedded, because another one's answers may arrive in any number of steps."""
+    d = replidict_dict
     a = d.aio
     woken: list[int] = []
 
@@ -221,15 +239,16 @@ async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.Monk
 
 @in_a_loop
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
-    """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
+    """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers,
+    even if the process doesn't know that it is large."""
     d["large"], proposals = bytes(600_000), copy_of(d).proposals
 
     before = proposals._sequence
     with standing_still(d):
-        calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
+        calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(40)]
         await asyncio.sleep(0)
     assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
-    assert proposals._sequence - before >= 10
+    assert proposals._sequence - before >= (40 if copy_of(d).copies("large") else 3)
 
 
 def test_any_number_of_loops(a: Async) -> None:
@@ -243,7 +262,7 @@ def test_any_number_of_loops(a: Async) -> None:
 
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(write, "abcd"))
-    assert len(a) == 200
+    assert len(a.sync) == 200
 
     def forgotten() -> bool:
         gc.collect()
@@ -338,7 +357,7 @@ async def test_closed_while_something_is_awaited(a: Async) -> None:
             tasks = [asyncio.ensure_future(each) for each in waiting]
             candidates = [a.run_as_leader(name, lambda held: asyncio.Event().wait()) for name in "xy"]
             await until(lambda: candidates[1].is_leader, "it leads")
-            await until(lambda: a.locks()[0].waiters == 2 == a.status().watchers, "all of them wait")
+            await until(lambda: a.sync.locks()[0].waiters == 2 == a.status().watchers, "all of them wait")
             await a.close()
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
             assert [type(outcome) for outcome in outcomes] == [ClosedError] * 3
@@ -360,9 +379,12 @@ async def test_locks(a: Async) -> None:
     has lost its lock gets `LockLost`. A semaphore never grants more permits than it has."""
     inside: list[int] = []
 
+    def locked() -> bool:
+        return (a.sync.lock("x") if copy_of(a).may_be_partial else lock).locked()
+
     async def enter(lock: aio.Lock, number: int) -> None:
         async with lock as held:
-            assert lock.held is held and lock.locked()
+            assert lock.held is held and locked()
             inside.append(number)
             await asyncio.sleep(0)
             assert inside[-1] == number
@@ -370,7 +392,7 @@ async def test_locks(a: Async) -> None:
 
     lock = a.lock("x", info="me")
     await asyncio.gather(*(enter(lock, number) for number in range(8)))
-    assert inside == list(range(8)) and not lock.locked() and lock.held is None and "unlocked" in repr(lock)
+    assert inside == list(range(8)) and not locked() and lock.held is None and "unlocked" in repr(lock)
     with pytest.raises(RuntimeError, match="is not held by this object"):
         await lock.release()
     with pytest.raises(LockLost):
@@ -383,11 +405,13 @@ async def test_locks(a: Async) -> None:
     await permits.release()
 
 
+@pytest.mark.parametrize("kind", KINDS)
 @in_a_loop
-async def test_watching(tmp_path: Path) -> None:
+async def test_watching(tmp_path: Path, kind: str) -> None:
     """A watch reports each change once, in order. It can begin with a snapshot, and raises `HistoryLost` if it has
     missed changes."""
-    async with aio.open(tmp_path / "d", options=Options(history_entries=10)) as a:
+    with alone(tmp_path / "d", kind, options=replace(QUICK, history_entries=10), timeout=60) as d:
+        a = d.aio
         await a.set("x", 0)
         async with a.watch(snapshot=True) as watch:
             state = await watch.next(0)
@@ -446,22 +470,29 @@ async def test_transactions(a: Async) -> None:
         return int(t["b"])
 
     assert sorted(await asyncio.gather(*(a.transact(move, 1) for _ in range(20)))) == list(range(1, 21))
-    assert (a["a"], a["b"]) == (80, 20)
+    assert await a.snapshot() == {"a": 80, "b": 20}
+
+    async def overtaken(t: Any) -> None:
+        t["b"] = t["a"]
+        await a.set("a", 10)
+
     with pytest.raises(TransactionConflict, match="'a' changed"):
-        async with a.transaction(linearizable=True) as t:
-            t["b"] = t["a"]
-            await a.set("a", 10)
+        if copy_of(a).copies("a"):
+            async with a.transaction(linearizable=True) as t:
+                await overtaken(t)
+        else:
+            await a.transact(overtaken, attempts=1)
     with pytest.raises(ZeroDivisionError):
         async with a.transaction() as t:
             t["b"] = 1 / 0
-    assert (a["a"], a["b"]) == (10, 20)
+    assert await a.snapshot() == {"a": 10, "b": 20}
 
     async def in_a_group(t: Any) -> None:
         async with asyncio.TaskGroup() as group:
-            t["b"] = t["a"] if t["a"] > 10 else await a.increment("a") and t["c"]
+            t["b"] = t["a"] if t["a"] > 10 else await a.set("a", 11) and t["c"]
             group.create_task(asyncio.sleep(0))
 
-    assert await a.transact(in_a_group) is None and a["b"] == 11
+    assert await a.transact(in_a_group) is None and await a.get("b") == 11
 
 
 @in_a_loop
@@ -535,8 +566,11 @@ async def test_work_that_is_no_coroutine_function(a: Async) -> None:
 
 
 @in_a_loop
-async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
+async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(
+    replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While an embedded node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
+    d = replidict_dict
     node = node_of(d)
     monkeypatch.setattr(node, "_is_as_new", lambda: False)
     node.call_and_wait(node.withhold_copy)
@@ -551,10 +585,11 @@ async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypa
             await waiting
 
 
+@pytest.mark.parametrize("kind", ["attached", "attached-none"])
 @in_a_loop
-async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
+async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path, kind: str) -> None:
     """A candidate in an attached process waits for the copy for longer than plain reads do."""
-    with alone(tmp_path / "d", "attached") as d:
+    with alone(tmp_path / "d", kind) as d:
         node = copy_of(d)
         node.timeout = 0.01
         node.call_and_wait(node.withhold_copy)

@@ -15,10 +15,10 @@ from unittest.mock import Mock
 import anyio
 import pytest
 
-from replidict import Held, Options, ReplicatedDict, aio
+from replidict import Held, Options, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
-from tests.support.clusters import Dict, standing_still, wait_until
+from tests.support.clusters import EACH_COPY, Dict, alone, standing_still, wait_until
 from tests.support.internals import copy_of
 
 Scenario = Callable[[Async], Coroutine[Any, Any, None]]
@@ -60,11 +60,10 @@ class Cancelling:
                 error = thrown
 
 
-@pytest.fixture(scope="module")
-def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
-    options = Options(scrub_bytes_per_second=0)  # otherwise it might open its file again while a test counts files
-    path = tmp_path_factory.mktemp("cancelled") / "d"
-    with ReplicatedDict[Any, Any](path, timeout=60.0, options=options) as opened:
+@pytest.fixture(scope="module", params=EACH_COPY)
+def d(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    options = Options(durability="process", scrub_bytes_per_second=0)  # scrubbing opens a file, and tests count files
+    with alone(tmp_path_factory.mktemp("cancelled") / "d", request.param, timeout=60.0, options=options) as opened:
         opened["counter"] = 0
         yield opened
 
@@ -167,7 +166,19 @@ async def write_and_read(a: Async) -> None:
     await a.update(a=1, b=2)
     await a.pop("x")
     await a.get("x", linearizable=True)
+    await a.get("a")
     await a.snapshot()
+
+
+async def follow(a: Async) -> None:
+    await a.stream("s/", keep=1).append(1)
+    async with a.stream("s/").follow(after=0) as entries:
+        await entries.next()
+
+
+async def register(a: Async) -> None:
+    async with a.register("r", 1) as registration:
+        await registration.update(2)
 
 
 async def watch(a: Async) -> None:
@@ -194,7 +205,7 @@ async def lead(a: Async) -> None:
 
 SCENARIOS: list[tuple[Scenario, int]] = [
     (lock_and_release, 2), (lock_in_a_block, 3), (lease, 4), (transact, 4), (write_and_read, 3),
-    (watch, 2), (lead, 2),
+    (watch, 2), (lead, 2), (follow, 1), (register, 3),
 ]  # fmt: skip
 """What is cancelled wherever it waits, and how many times it waits at least."""
 

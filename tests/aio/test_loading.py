@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from replidict import ReplicatedDict, aio
-from tests.support.aio import in_a_loop
+from tests.support.aio import in_a_loop, never_blocks_a_loop
 from tests.support.clusters import alone
 from tests.support.internals import copy_of
 
@@ -20,7 +20,9 @@ async def enter(manager):
 
 async def first_change(a):
     async with a.watch(prefix="k*", snapshot=True) as watch:
-        await watch.next()
+        assert (await watch.next()).kind == "snapshot"
+        revision = await a.set("k*", 1)
+        assert (await watch.next()).revision == revision
 
 
 CALLS = {
@@ -39,17 +41,17 @@ CALLS = {
 }
 
 
+@pytest.mark.parametrize("copy", [True, "k", False])
 @pytest.mark.parametrize("call", CALLS)
 @in_a_loop
-async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call):
+async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call, copy):
     """A coroutine may be the first use of a shared dict. It never waits for the copy by blocking its thread."""
-
-    def blocked(*arguments):
-        raise AssertionError("the event loop is blocked")
-
-    with alone(tmp_path / "d", "attached", timeout=60), ReplicatedDict.attach(tmp_path / "d", timeout=60) as d:
+    with (
+        alone(tmp_path / "d", "attached", timeout=60),
+        ReplicatedDict.attach(tmp_path / "d", timeout=60, copy=copy) as d,
+    ):
         assert not copy_of(d).is_readable
-        monkeypatch.setattr(copy_of(d), "wait", blocked)
+        never_blocks_a_loop(d, monkeypatch)
         await CALLS[call](d.aio)
 
 

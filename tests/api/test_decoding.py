@@ -18,9 +18,10 @@ from replidict.command.main import main
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.protocol.client_messages import EncodedEntry
 from replidict.version import THIS
-from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
+from tests.support.clusters import KINDS, QUICK, Dict, alone, free_addresses, wait_until
 from tests.support.concurrency import in_threads
 from tests.support.http import assert_problem, client_of
+from tests.support.internals import copy_of
 
 
 class Picky:
@@ -46,12 +47,18 @@ def codec() -> Picky:
     return Picky()
 
 
-@pytest.fixture
-def d(tmp_path: Path, codec: Picky) -> Iterator[Dict]:
-    """A dict in which the second of three values can't be decoded."""
-    with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec, options=QUICK) as opened:
-        opened.update({"first": 1, "k": "odd", "last": 3})
+@pytest.fixture(params=KINDS)
+def empty(tmp_path: Path, codec: Picky, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    with alone(tmp_path / "d", request.param, codec=codec, options=QUICK, timeout=60.0) as opened:
+        wait_until(lambda: opened.status().feature_level == THIS.level, "the level is raised")
         yield opened
+
+
+@pytest.fixture
+def d(empty: Dict) -> Dict:
+    """A dict in which the second of three values can't be decoded."""
+    empty.update({"first": 1, "k": "odd", "last": 3})
+    return empty
 
 
 READS: dict[str, Callable[[Dict], object]] = {
@@ -98,7 +105,7 @@ def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -
 def test_the_rest_can_be_read(d: Dict) -> None:
     """The keys, `in`, `len` and the other values still work, and `repr` raises nothing."""
     assert (d["first"], d["last"]) == (1, 3) and list(d) == ["first", "k", "last"] and len(d) == 3 and "k" in d
-    for shown in (repr(d), repr(d.items()), repr(d.values())):
+    for shown in map(repr, [d.items(), d.values(), *[d] * copy_of(d).copies("")]):
         assert "can't be decoded" in shown and "3" in shown
 
 
@@ -138,46 +145,39 @@ def test_setdefault_stores_nothing_that_it_cannot_give_back(d: Dict) -> None:
 # -- while others write ---------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def alone(tmp_path: Path, codec: Picky) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec, options=QUICK) as opened:
-        wait_until(lambda: opened.status().feature_level == THIS.level, "the level is raised")
-        yield opened
-
-
 @pytest.mark.parametrize("pop", [lambda d: d.pop("k"), lambda d: d.popitem()], ids=["pop", "popitem"])
-def test_what_was_decoded_is_what_is_removed(alone: Dict, codec: Picky, pop: Callable[[Dict], object]) -> None:
+def test_what_was_decoded_is_what_is_removed(empty: Dict, codec: Picky, pop: Callable[[Dict], object]) -> None:
     """If the value changes after it was decoded, it is not removed before the new one has been decoded, too."""
-    alone["k"] = 1
-    codec.before = lambda: alone.set("k", "odd")
+    empty["k"] = 1
+    codec.before = lambda: empty.set("k", "odd")
     with pytest.raises(DecodingError):
-        pop(alone)
-    assert list(alone) == ["k"]
-    alone["k"] = 2
-    codec.before = lambda: alone.set("k", 3)
-    assert pop(alone) in (3, ("k", 3))
-    assert len(alone) == 0
+        pop(empty)
+    assert list(empty) == ["k"]
+    empty["k"] = 2
+    codec.before = lambda: empty.set("k", 3)
+    assert pop(empty) in (3, ("k", 3))
+    assert len(empty) == 0
 
 
-def test_popitem_removes_what_is_last_by_then(alone: Dict, codec: Picky) -> None:
+def test_popitem_removes_what_is_last_by_then(empty: Dict, codec: Picky) -> None:
     """If keys are added or removed meanwhile, `popitem` removes the item that is last now."""
-    alone.update({"a": 1, "b": 2})
-    codec.before = lambda: alone.set("c", 3)
-    assert alone.popitem() == ("c", 3)
-    codec.before = lambda: alone.delete("b")
-    assert alone.popitem() == ("a", 1)
-    assert alone == {}
+    empty.update({"a": 1, "b": 2})
+    codec.before = lambda: empty.set("c", 3)
+    assert empty.popitem() == ("c", 3)
+    codec.before = lambda: empty.delete("b")
+    assert empty.popitem() == ("a", 1)
+    assert empty == {}
 
 
-def test_a_key_that_comes_and_goes(alone: Dict, codec: Picky) -> None:
+def test_a_key_that_comes_and_goes(empty: Dict, codec: Picky) -> None:
     """If the key is deleted meanwhile, `pop` raises `KeyError` or returns the default."""
-    alone["k"] = 1
-    codec.before = lambda: alone.delete("k")
+    empty["k"] = 1
+    codec.before = lambda: empty.delete("k")
     with pytest.raises(KeyError):
-        alone.pop("k")
-    alone["k"] = 1
-    codec.before = lambda: alone.delete("k")
-    assert alone.pop("k", "gone") == "gone"
+        empty.pop("k")
+    empty["k"] = 1
+    codec.before = lambda: empty.delete("k")
+    assert empty.pop("k", "gone") == "gone"
 
 
 # -- elsewhere ------------------------------------------------------------------------------------------------------

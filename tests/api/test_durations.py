@@ -11,8 +11,14 @@ import pytest
 
 import replidict
 from replidict import LockLost, Options, ReplicatedDict, aio, testing
+from tests.support.clusters import emptied
 
 MINUTE, MOMENT = timedelta(minutes=1), timedelta(milliseconds=5)
+
+
+@pytest.fixture
+def d(dict_of_module):
+    return emptied(dict_of_module)
 
 
 def test_a_timedelta_is_accepted_for_seconds(tmp_path):
@@ -93,8 +99,7 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_keep_ttl_keeps_the_deadline_or_the_lease(any_dict, write):
-    d = any_dict
+def test_keep_ttl_keeps_the_deadline_or_the_lease(d, write):
     d.set("k", 1, ttl=600)
     assert write(d, keep_ttl=True) and d["k"] == 2 and 0 < d.ttl("k") <= 601
     with d.lease(600) as lease:

@@ -1,4 +1,4 @@
-"""Failed jobs, limits, unique names, transactions and destroying, on real nodes: embedded, shared and with asyncio."""
+"""Failed jobs, limits, unique names, transactions and destroying, with each kind of dict and with asyncio."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import queue
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 
@@ -17,7 +16,6 @@ from replidict import (
     JobInfo,
     LeaseLost,
     OutcomeUnknown,
-    ReplicatedDict,
     ReplidictError,
 )
 from replidict.machine.coordination import PIECE
@@ -27,21 +25,10 @@ from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 
 
-@pytest.fixture(scope="module")
-def dicts(tmp_path_factory):
-    root = tmp_path_factory.mktemp("jobs")
-    with (
-        ReplicatedDict[Any, Any](root / "embedded", timeout=60) as embedded,
-        ReplicatedDict[Any, Any](root / "shared", timeout=60, share=True) as shared,
-    ):
-        shared.wait_ready(60)
-        yield {"embedded": embedded, "shared": shared}
-
-
-@pytest.fixture(params=["embedded", "shared"])
-def d(dicts, request):
+@pytest.fixture
+def d(dict_of_module, request):
     """An empty part of a dict for each test."""
-    return dicts[request.param].sub(f"{request.node.name}/")
+    return dict_of_module.sub(f"{request.node.name}/")
 
 
 def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
@@ -107,7 +94,8 @@ def test_a_slow_worker_loses_its_job(d, waits):
             jobs.put("x")
         taken = pool.submit(jobs.get)
         if waits:
-            wait_until(lambda: copy_of(d).machine.coordination.queues.waiting, "it waits")
+            locks = copy_of(d).locks
+            wait_until(lambda: any(locks.standing_of(*each).waits for each in locks.open), "it waits")
             jobs.put("x")
         job = taken.result(60)
     assert job.lost.wait(60)
@@ -227,10 +215,10 @@ def test_a_follower_notices_that_its_stream_was_destroyed(d):
         lambda d: d.queue("q/").retry("1"),
     ],
 )
-def test_wrong_arguments_are_named(dicts, wrong):
+def test_wrong_arguments_are_named(d, wrong):
     """The error says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):
-        wrong(dicts["embedded"])
+        wrong(d)
 
 
 @in_a_loop
@@ -247,12 +235,12 @@ async def test_coroutines_have_the_same(d):
     with pytest.raises(KeyError):
         async with await waiting:
             raise KeyError("k")
-    assert jobs.scan("failed")[0].error == "KeyError: 'k'" and await jobs.retry(1) and cancelled.cancelled()
+    assert d.queue("q/").scan("failed")[0].error == "KeyError: 'k'" and await jobs.retry(1) and cancelled.cancelled()
     await (await jobs.get()).give_back(count=False)
     await (await jobs.get()).fail("no")
-    assert jobs.counts().failed == 1 and await jobs.cancel(1)
+    assert d.queue("q/").counts().failed == 1 and await jobs.cancel(1)
     await jobs.destroy(), await audit.destroy()
-    assert not d and not d.aio.queues()
+    assert not d and not (d if copy_of(d).may_be_partial else d.aio).queues()
 
 
 def test_a_dropped_job_says_so(d):
@@ -272,7 +260,7 @@ async def test_a_forgotten_await_removes_no_job(d):
         await jobs.put("x")
         async with jobs.get() as job:
             call(job).close()  # closing only keeps Python from warning
-    assert [job.state for job in jobs.scan()] == ["failed", "delayed"]
+    assert [job.state for job in d.queue("q/").scan()] == ["failed", "delayed"]
     with pytest.raises(TypeError, match="write `async with`"), jobs.get():
         pass
 

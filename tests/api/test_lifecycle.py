@@ -140,9 +140,10 @@ EVERYTHING = READS | WRITES | OTHERS
 # -- close ----------------------------------------------------------------------------------------------------------
 
 
-def test_after_close_everything_is_a_closed_error(d: Dict) -> None:
+def test_after_close_everything_is_a_closed_error(any_dict: Dict) -> None:
     """After `close`, every operation raises `ClosedError`, which is a `ValueError`, as for files. Each call raises a
     new exception object, so tracebacks don't grow."""
+    d = any_dict
 
     def raised(call: Callable[[Dict], object]) -> ClosedError:
         with pytest.raises(ClosedError) as info:

@@ -14,6 +14,7 @@ from replidict.machine.commands import TransactUnder
 from replidict.machine.key_range import KeyRange
 from replidict.machine.transactions import summaries, summary, transact_under
 from replidict.operations.read_set import ReadSet
+from tests.support.clusters import emptied
 from tests.support.internals import copy_of
 
 READS = {
@@ -33,14 +34,24 @@ CHANGES = {
 }
 
 
+@pytest.fixture
+def d(dict_of_module):
+    return emptied(dict_of_module)
+
+
+@pytest.fixture
+def rng(request):
+    """Each kind of dict gets other cases."""
+    return random.Random(request.node.name)
+
+
 def fill(d):
     d.clear()
     d["a/1"], d["a/2"], d["b/1"] = 0, 0, 0
 
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-def test_other_keys_cause_no_conflict(any_dict, read):
-    d = any_dict
+def test_other_keys_cause_no_conflict(d, read):
     fill(d)
     with d.lock("l") as held, d.transaction(fence=held) as t:
         assert t["b/1"] == 0
@@ -115,11 +126,10 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
 
 
 @pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
-def test_a_page_depends_on_the_range_that_it_covers(d, stale):
+def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
     """A write conflicts if and only if it would have changed the page."""
-    rng = random.Random(0)
     keys = ["a", "a/", "a/1", "a/1\0", "a/2", "a/3", "a/4", "a0"]
-    for _ in range(150):
+    for _ in range(50):
         d.clear()
         d.update(dict.fromkeys(rng.sample(keys, 5), 0))
         prefix, key = rng.choice(["a/", "a/", ""]), rng.choice(keys)
@@ -131,9 +141,9 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale):
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
 
 
-def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d):
-    rng, keys = random.Random(0), [f"a/{number}" for number in range(8)]
-    for _ in range(150):
+def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng):
+    keys = [f"a/{number}" for number in range(8)]
+    for _ in range(50):
         d.clear()
         d.update(dict.fromkeys(rng.sample(keys, 5), 0))
         own = {key: rng.choice([None, 2]) for key in rng.sample(keys, 3)}
@@ -148,6 +158,7 @@ def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d):
         assert 0 not in d or d.scan("a/", **page) == seen
 
 
+@pytest.mark.needs_copy("it counts the reads of the copy", part_will_do=True)
 def test_a_page_reads_no_more_keys_than_it_returns(d):
     d.update({f"a/{number:03}": 0 for number in range(300)})
     machine = copy_of(d).machine
@@ -173,8 +184,9 @@ def test_a_scan_with_a_lone_surrogate_commits(d, page):
     assert d["count"] == 0
 
 
-def test_a_node_without_readers_builds_its_index_while_it_commits(d):
+def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict):
     """The keys change meanwhile. Once the index is complete, a commit no longer looks at all keys."""
+    d = replidict_dict
     rng, machine = random.Random(0), copy_of(d).machine
     d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
 

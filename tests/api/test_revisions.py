@@ -11,7 +11,7 @@ import pytest
 from replidict import LeaseLost, LockLost, ReplicatedDict, ReplidictError, TransactionConflict
 from replidict.copy import key_ranges
 from replidict.testing import simulate
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, emptied
 from tests.support.internals import copy_of
 
 
@@ -20,9 +20,13 @@ class User:
     name: str
 
 
-def test_set_if_returns_the_new_revision(any_dict):
+@pytest.fixture
+def d(dict_of_module):
+    return emptied(dict_of_module)
+
+
+def test_set_if_returns_the_new_revision(d):
     """It stores only if the key is at the revision, or absent for None. Otherwise it returns None."""
-    d = any_dict
     assert d.set_if("k", "a", revision=1) is None and d.set_if("k", "a", revision=0) is None
     first = d.set_if("k", "a", revision=None, ttl=900)
     assert d.versioned("k") == ("a", first) and 0 < d.ttl("k") <= 901
@@ -43,9 +47,8 @@ def test_set_if_takes_a_lease_and_a_fence(d):
     assert d == {}
 
 
-def test_delete_with_a_revision(any_dict):
+def test_delete_with_a_revision(d):
     """A key that was written again stays, even if it has the same value."""
-    d = any_dict
     first, second = d.set("k", "a"), d.set("k", "a")
     assert d.delete("k", revision=first) is False and d.delete("k", revision=0) is False and "k" in d
     assert d.delete("k", revision=second) is True and "k" not in d
@@ -71,9 +74,8 @@ def test_an_invalid_revision_is_refused(d, wrong):
     assert d == {"k": "a"}
 
 
-def test_a_versioned_scan(any_dict):
+def test_a_versioned_scan(d):
     """Each value comes with its revision and its ttl, page by page."""
-    d = any_dict
     a, b = d.set("p/a", 1), d.set("p/b", 2, ttl=900)
     d["q"] = 3
     found = d.scan("p/", versioned=True)
@@ -83,6 +85,7 @@ def test_a_versioned_scan(any_dict):
     assert d.scan(after="q", limit=1, reverse=True, versioned=True) == [("p/b", (2, b))]
 
 
+@pytest.mark.needs_copy("the node sends each value with its deadline")
 def test_a_scan_does_not_mix_a_value_with_a_later_ttl(d, monkeypatch):
     """If a key is written between the reads of its value and of its deadline, the scan starts over."""
     d.set("k", "expiring", ttl=900)
@@ -98,9 +101,8 @@ def test_a_scan_does_not_mix_a_value_with_a_later_ttl(d, monkeypatch):
     assert (found.value, found.ttl) == ("permanent", None)
 
 
-def test_versioned_in_a_transaction(any_dict):
+def test_versioned_in_a_transaction(d):
     """It is a read like any other. A value that the transaction itself has stored has no revision yet."""
-    d = any_dict
     revision = d.set("k", "a", ttl=900)
     with d.transaction() as t:
         assert t.versioned("k") == ("a", revision) and 0 < t.versioned("k").ttl <= 901
@@ -116,6 +118,7 @@ def test_versioned_in_a_transaction(any_dict):
             t["other"] = 1
 
 
+@pytest.mark.needs_copy("the node sends each value with its deadline")
 def test_a_transaction_does_not_mix_a_value_with_a_later_ttl(d):
     """After an iteration, values come from a copy. The ttl of a key that has been written since is not known."""
     d.set("k", "a", ttl=900)

@@ -8,7 +8,7 @@ import enum
 import re
 import uuid
 from collections import namedtuple
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
@@ -69,10 +69,9 @@ def named(value: object) -> str:
     return re.sub(" at 0x[0-9a-f]+", "", repr(value))
 
 
-@pytest.fixture(scope="module")
-def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedDict[Any, Any]]:
-    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("keys")) as opened:
-        yield opened
+@pytest.fixture
+def d(dict_of_each_copy: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
+    return dict_of_each_copy
 
 
 def lookups(d: Any, key: Any) -> list[Callable[[], object]]:

@@ -19,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer
 
 from replidict import DecodingError, EncodingError
 from replidict.operations.conversion import converter_for
+from tests.support.clusters import emptied
 from tests.support.random_classes import content, random_case
 
 
@@ -34,11 +35,16 @@ def outcome(t, prefix, kind, value, exact):
     return ("warned, " if caught else "") + ("equal" if content(view["k"]) == content(value) else "changed")
 
 
+@pytest.fixture
+def d(dict_of_each_copy):
+    return emptied(dict_of_each_copy)
+
+
 @pytest.mark.parametrize("first", range(0, 600, 200))
-def test_no_value_changes_silently(d, first):
+def test_no_value_changes_silently(replidict_dict, first):
     """A write warns if, and only if, its value changes. `exact=False` stores the same, and `exact=True` never changes a
     value."""
-    seen = Counter()
+    d, seen = replidict_dict, Counter()
     for seed in range(first, first + 200):
         try:
             kind, value = random_case(random.Random(seed))

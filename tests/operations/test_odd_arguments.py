@@ -16,7 +16,7 @@ from replidict import Lock, ReplicatedDict, Semaphore
 from replidict.copy.proposals import Write
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import EACH_COPY, QUICK, Dict, alone, wait_until
 
 
 class Name(StrEnum):
@@ -42,9 +42,14 @@ ODD: tuple[Any, ...] = (
 )
 
 
+@pytest.fixture(params=EACH_COPY)
+def kind(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "n", timeout=10) as opened:
+def d(tmp_path: Path, kind: str) -> Iterator[Dict]:
+    with alone(tmp_path / "n", kind, options=QUICK, timeout=10) as opened:
         yield opened
 
 
@@ -84,6 +89,11 @@ def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     yield lambda: d.scan(odd)
     yield lambda: d.scan(after=odd)
     yield lambda: d.scan(limit=odd)
+    yield lambda: d.scan(reverse=odd)
+    yield lambda: d.transact(lambda t: t.scan("p/", limit=odd, reverse=odd))
+    yield lambda: d.stream("s/").read(odd, odd)
+    yield lambda: d.queue("q/").scan(odd)
+    yield lambda: d.queue("q/").scan(after=odd, limit=odd)
 
 
 def _in_turn(lock: Lock | Semaphore, *arguments: Any) -> None:
@@ -98,21 +108,21 @@ async def _acquire(d: Dict, odd: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
-def test_no_argument_stops_a_node_or_spoils_its_log(d: Dict, tmp_path: Path) -> None:
+def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -> None:
     """Whatever the argument is, the call either works or is refused with a short error. The node goes on, and opens
     again."""
-    for odd in ODD:
-        for number, call in enumerate(calls(d, odd)):
-            refusal = ""
-            try:
-                call()
-            except (ValueError, TypeError, OverflowError, ReplidictError, RuntimeError) as error:
-                refusal = str(error)
-            assert len(refusal) < 500, (number, refusal[:200])
-            assert d.status().role != "stopped", (number, type(odd), refusal)
-    d["still"] = "there"
-    d.close()
-    with ReplicatedDict[str, str](tmp_path / "n") as again:
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=10) as d:
+        for odd in ODD:
+            for number, call in enumerate(calls(d, odd)):
+                refusal = ""
+                try:
+                    call()
+                except (ValueError, TypeError, OverflowError, ReplidictError, RuntimeError) as error:
+                    refusal = str(error)
+                assert len(refusal) < 500, (number, refusal[:200])
+                assert d.status().role != "stopped", (number, type(odd), refusal)
+        d["still"], address = "there", d.status().address
+    with ReplicatedDict[str, str](tmp_path / "d", address=address) as again:
         assert again["still"] == "there"
 
 
@@ -133,6 +143,7 @@ def test_names_of_enums_and_numbers_for_truth(d: Dict) -> None:
     leader = d.leader(Name.REPORT)
     assert leader is not None and leader.name == "report"
     assert d.break_lock(Text("report"), token=Number(leader.token))
+    assert d.scan(limit=Few.TWO, reverse=1) == d.queue("q/").scan(Text("failed")) == []
     permits = d.semaphore(Text("permits"), Few.TWO)
     assert permits.acquire() and permits.acquire() and not permits.acquire(0)  # type: ignore[arg-type]
 

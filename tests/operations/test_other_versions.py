@@ -16,6 +16,7 @@ from typing_extensions import TypedDict
 
 from replidict import DecodingError, EncodingError, TransactionConflict
 from replidict.testing import Cluster
+from tests.support.clusters import emptied
 
 
 @dataclass(frozen=True)
@@ -46,12 +47,18 @@ WRITES = {
 }
 
 
+@pytest.fixture
+def d(dict_of_each_copy):
+    return emptied(dict_of_each_copy)
+
+
 @pytest.mark.parametrize("write", WRITES)
 def test_every_write_keeps_drops_or_warns(any_dict, write):
     for keep_unknown in (True, False, None, None):
         any_dict["orders/new/k"] = STORED
         view = any_dict.sub("orders/", type=Order, keep_unknown=keep_unknown).sub("new/")
-        assert "k" in view  # without a copy, only values that were read can cause a warning
+        if keep_unknown is None:
+            assert "k" in view  # without a copy, only values that were read can cause a warning
         is_first = not any_dict._core.keyspace.warned
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -237,9 +244,10 @@ def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, 
     assert d["v/k"] == stored
 
 
-def test_no_edit_of_a_list_loses_or_moves_a_field(d):
+def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
     """Each item has its name in a field that `Line` doesn't know. Only an edit that both takes a name away and brings
     a new one may be refused."""
+    d = replidict_dict
     rng, view = random.Random(0), d.sub("v/", type=list[Line], keep_unknown=True)
     for _ in range(300):
         stored = [line(name, rng.randint(1, 2), owner=name) for name in rng.sample("abcd", rng.randint(1, 4))]

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from replidict import DecodingError, EncodingError, ReplicatedDict, ReplidictError, TransactionConflict
 from tests.api.transaction_model import CALLS, Model, outcome
-from tests.support.clusters import QUICK, alone
+from tests.support.clusters import QUICK, emptied
 from tests.support.typed_values import (
     KINDS,
     Account,
@@ -43,13 +43,6 @@ from tests.support.typed_values import (
 ANN, BOB = User("Ann", Role.ADMIN), User("Bob")
 
 
-@pytest.fixture(scope="module", params=["own", "attached"])
-def either(tmp_path_factory, request):
-    with alone(tmp_path_factory.mktemp("node") / "n", request.param, options=QUICK, timeout=60.0) as opened:
-        opened.submit("k", 0).result()  # starts a thread, which would otherwise count as a test's leak
-        yield opened
-
-
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
     with ReplicatedDict(tmp_path_factory.mktemp("node") / "n", options=QUICK, timeout=60.0) as opened:
@@ -57,9 +50,8 @@ def whole(tmp_path_factory):
 
 
 @pytest.fixture
-def d(whole):
-    whole.clear()
-    return whole
+def d(dict_of_each_copy):
+    return emptied(dict_of_each_copy)
 
 
 # -- round trips ------------------------------------------------------------------------------------------------------
@@ -125,22 +117,22 @@ async def through_coroutines(a, kind, one):
     async with jobs.get(timeout=60) as job, a.transaction() as t:
         t.sub(view)["job"] = job.value
         job.done(t)
-    return [*found, view["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
+    return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
-def test_every_way_of_reading_returns_what_was_written(either, name, data):
+def test_every_way_of_reading_returns_what_was_written(dict_of_each_copy, name, data):
     kind, values = KINDS[name]
     one, other = data.draw(values), data.draw(values)
-    either.clear()
-    view = either.sub("v/", type=kind)
+    d = emptied(dict_of_each_copy)
+    view = d.sub("v/", type=kind)
     found = [
         *through_a_dict(view, one, other),
         *through_a_transaction(view, one),
-        *through_entries(either, kind, one),
-        *asyncio.run(through_coroutines(either.aio, kind, one)),
+        *through_entries(d, kind, one),
+        *asyncio.run(through_coroutines(d.aio, kind, one)),
     ]
     assert [(type(each), each) for each in found] == [(type(one), one)] * len(found)
 
@@ -348,7 +340,8 @@ def test_a_view_inherits_the_type_unless_it_has_its_own(d):
     users.stream("log/").append(ANN)
     users.queue("new/").put(ANN)
     users.sub("roles/", type=Role)["ann"] = Role.ADMIN
-    assert users.sub("old/")["ann"] == users.aio.sub("old/")["ann"] == users.stream("log/").read()[0].value == ANN
+    assert users.sub("old/")["ann"] == asyncio.run(users.aio.sub("old/").get("ann")) == ANN
+    assert users.stream("log/").read()[0].value == ANN
     assert users.transact(lambda t: t.sub("old/")["ann"]) == ANN
     assert users.sub("old/", type=Any)["ann"] == {"name": "Ann", "role": "admin"}
     assert d["users/roles/ann"] == "admin"
@@ -440,6 +433,6 @@ def test_a_view_ends_with_its_transaction(d):
         users["ann"] = ANN
 
 
-def test_a_sub_dict_of_another_dict_is_refused(d, either):
+def test_a_sub_dict_of_another_dict_is_refused(d, whole):
     with d.transaction() as t, pytest.raises(ReplidictError, match="different dicts"):
-        t.sub(either.sub("users/"))
+        t.sub(whole.sub("users/"))

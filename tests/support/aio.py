@@ -8,7 +8,10 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any
 
+import pytest
+
 from replidict.aio import AsyncDict
+from tests.support.internals import copy_of
 
 Async = AsyncDict[Any, Any]
 
@@ -23,3 +26,18 @@ async def until(condition: Callable[[], bool], what: str) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"waited in vain until {what}"
         await asyncio.sleep(0.001)
+
+
+def never_blocks_a_loop(d: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail the test if a thread that runs an event loop waits for this dict's node."""
+    copy = copy_of(d)
+    wait, await_copy = copy.wait, copy.await_copy
+
+    def check() -> None:
+        if asyncio._get_running_loop() is not None:
+            pytest.fail("the event loop is blocked")
+
+    monkeypatch.setattr(copy, "wait", lambda *arguments: check() or wait(*arguments))
+    monkeypatch.setattr(
+        copy, "await_copy", lambda *seconds: (None if copy.is_readable else check()) or await_copy(*seconds)
+    )

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.api.internals import let_attach
+from replidict.api.internals import core_of, let_attach
 from replidict.client import Client
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
@@ -49,6 +49,9 @@ def credentials() -> dict[str, Any]:
 KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
 """How a dict reaches its node, and what it copies."""
 
+EACH_COPY = ["own", "attached-part", "connected-none"]
+"""One kind for each value of `copy` and each way to the node. This is for tests that would take too long with all."""
+
 HALF_OF_THE_KEYS = list("acegikmoqsuwy")
 """The prefixes of a partial copy, so that most tests use both keys that are copied and keys that are not."""
 
@@ -73,6 +76,15 @@ def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
             let_attach(d)
             d = opened.enter_context(ReplicatedDict[Any, Any](path, share=True, copy=copy, **arguments))
         yield d
+
+
+def emptied(d: Dict) -> Dict:
+    """Remove the keys of a dict that several tests share, and let it forget what it has read and warned of."""
+    d.clear()
+    core_of(d).keyspace.warned.clear()
+    if copy_of(d).may_be_partial:
+        copy_of(d).reads.recent.clear()
+    return d
 
 
 def node_of(d: Dict) -> RaftNode:
