@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Self
 
+from typing_extensions import override
+
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import K, V
 from replidict.api.watch import BaseIterator, BaseWatch, Change, ChangeReader, Given, Reader
@@ -25,8 +27,12 @@ class WaitingIterator(BaseIterator[Given]):
         super().__init__(driver.core, driver.waiter())
         self._given = 0
 
+    async def _start(self) -> None:
+        """Wait for what the constructor could not wait for."""
+
     async def _next(self, timeout: Seconds | None) -> Given | None:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
+        await self._start()
         self._given += 1
         if self._given % AT_ONCE == 0:
             await asyncio.sleep(0)
@@ -46,6 +52,11 @@ class WaitingIterator(BaseIterator[Given]):
         return found
 
     async def __aenter__(self) -> Self:
+        try:
+            await self._start()
+        except BaseException:
+            self.close()
+            raise
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -63,6 +74,8 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
     Only one task at a time may use a watch, but `close` is thread-safe. A watch is closed when it is garbage-collected.
     """
 
+    _is_new = False
+
     def __init__(
         self, driver: Driver, key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
@@ -70,6 +83,20 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
         self._reader = ChangeReader(driver.core, key, prefix, after, snapshot, resync, self._waiter.wake)
         if self._reader.wants_state:
             self._reader.request_snapshot()
+        elif after is None and driver.core.copy.prefixes is not None:
+            self._is_new = True
+            asyncio.get_running_loop().call_soon(self._no_longer_new)
+
+    def _no_longer_new(self) -> None:
+        self._is_new = False
+
+    @override
+    async def _start(self) -> None:
+        """The constructor can't wait for the node of a partial copy. So the first `await` does, unless the event loop
+        has run in between: the program may then count on changes that it has caused meanwhile."""
+        if self._is_new:
+            self._is_new = False
+            await self._waiter.run(self._reader.start_now(self._waiter))
 
     async def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:
         """Wait for the next change. If the call is cancelled, no change is lost: the next call returns it.

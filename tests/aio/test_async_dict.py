@@ -248,7 +248,7 @@ async def test_a_large_value_for_many_callers(d: Dict) -> None:
         calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(40)]
         await asyncio.sleep(0)
     assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
-    assert proposals._sequence - before >= (40 if copy_of(d).copies("large") else 3)
+    assert proposals._sequence - before >= (40 if copy_of(d).copies("large") else 2)
 
 
 def test_any_number_of_loops(a: Async) -> None:

@@ -7,7 +7,7 @@ import sys
 import time
 import uuid
 import warnings
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass
 
 import pytest
@@ -324,7 +324,9 @@ def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
                 call()
 
 
-def test_a_new_watch_does_not_need_the_changes_since_the_last_ping(tmp_path, monkeypatch):
+@pytest.mark.parametrize("awaited", [False, True])
+@in_a_loop
+async def test_a_new_watch_does_not_need_the_changes_since_the_last_ping(tmp_path, monkeypatch, awaited):
     monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)
     with (
         alone(tmp_path / "d", "connected-none", options=Options(history_entries=5), timeout=60) as d,
@@ -332,9 +334,15 @@ def test_a_new_watch_does_not_need_the_changes_since_the_last_ping(tmp_path, mon
     ):
         for number in range(3):
             other.update(dict.fromkeys(range(10), number))
-            with d.watch("flag") as watch:
+            async with AsyncExitStack() as stack:
+                watch = (
+                    await stack.enter_async_context(d.aio.watch("flag"))
+                    if awaited
+                    else stack.enter_context(d.watch("flag"))
+                )
                 other["flag"] = number
-                assert watch.next(60).events[0].value == number
+                change = await watch.next(60) if awaited else watch.next(60)
+                assert change.events[0].value == number
 
 
 def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
