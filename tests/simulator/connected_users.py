@@ -9,6 +9,8 @@ Rules:
    asked, and the copy is at least as new when the answer arrives.
 4. It opens watches at any time, also while it has no node. A watch gets every change once, or `HistoryLost` if a node
    really lacks changes that it needs.
+5. It pins keys, as a registration does. A pinned key is copied from the next read through the node on.
+6. Whenever its copy is as far as its node, both agree on deadlines and on what has become of its requests for locks.
 """
 
 from __future__ import annotations
@@ -21,10 +23,14 @@ from operator import attrgetter
 
 from typing_extensions import override
 
-from replidict.copy.queries import Find, Pairs, pack_text
+from replidict.copy.leases import milliseconds
+from replidict.copy.locks import HELD, OVER, WAITING, standing_in
+from replidict.copy.proposals import Write
+from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.copy.reads import QueryRead, Read
 from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost
+from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Item
@@ -33,7 +39,7 @@ from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of
 from tests.simulator.clients import Call, Client, History, Workload
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways
-from tests.simulator.coordinators import Coordinator
+from tests.simulator.coordinators import MORTAL, TTLS, Coordinator
 from tests.simulator.healing import HEALING
 from tests.simulator.scenarios import until
 
@@ -102,7 +108,7 @@ class Watch:
 
 
 class User:
-    """Uses a process as soon as its copy is readable, and checks it (rules 2 to 4)."""
+    """Uses a process as soon as its copy is readable, and checks it (rules 2 to 6)."""
 
     def __init__(self, process: ConnectedProcess, workload: Workload, history: History) -> None:
         self.process, self._copy, self._keys = process, process.copy, workload.keys
@@ -110,7 +116,9 @@ class User:
         self._seen = 0  # the highest revision that the process has seen
         self._compared = -1
         self._is_asking = self._stopped = False
-        self.watch_of_all: Watch | None = None
+        self._lasting: list[Watch] = []
+        self._pinned: set[Hashable] = set()  # the pinned key, once the node is sure to know of it
+        self._unpin: Callable[[], object] = lambda: None
         self._watches: list[Watch] = []
         self._client = ConnectedClient(process.name, process, workload, history, self._rng)
         process.on_start.append(self._begin)
@@ -120,21 +128,22 @@ class User:
         self.process.after_step.append(self._check)
         self._act()
 
-    def watch_everything(self) -> None:
-        """Open `watch_of_all`. From then on, every write concerns the process."""
-        self.watch_of_all = Watch(self.process, Interest(), self._copy.revision)
+    def keep_watching(self, interest: Interest) -> Watch:
+        """Open a watch that stays open."""
+        self._lasting.append(watch := Watch(self.process, interest, self._copy.revision))
+        return watch
 
     @property
     def _all_watches(self) -> list[Watch]:
-        return self._watches if self.watch_of_all is None else [self.watch_of_all, *self._watches]
+        return self._lasting + self._watches
 
     def _act(self) -> None:
         if not self._stopped:
-            self._cluster.loop.after(self._rng.expovariate(2), self._act)
+            self._cluster.loop.after(self._rng.expovariate(4), self._act)
             if not self.process.paused:
-                self._rng.choice((self._ask, self._ask, self.watch))()
+                self._rng.choice((self._ask, self._ask, self._ask, self._watch, self._watch, self._pin, self._extend))()
 
-    def watch(self) -> None:
+    def _watch(self) -> None:
         """Open a watch, perhaps from an earlier revision, and perhaps close another one."""
         rng, key = self._rng, self._rng.choice(self._keys)
         of_key = Interest(frozenset([key]), encoded=encode_key(key))
@@ -145,6 +154,21 @@ class User:
             self._watches.append(Watch(self.process, interest, max(self._copy.revision - rng.choice((0, 0, 5)), 0)))
         except HistoryLost:
             self._watches.append(Watch(self.process, interest, self._copy.revision))
+
+    def _pin(self) -> None:
+        """Pin another key (rule 5)."""
+        if self._copy.prefixes is not None:
+            self._unpin()
+            key, self._pinned = self._rng.choice(self._keys), set()
+            self._unpin = self._copy.pin(encode_key(key))
+            self._copy.reads.submit(QueryRead(partial(self._pinned.add, key), NOTHING_BUT_ORDER))
+
+    def _extend(self) -> None:
+        """Give a copied key the longest ttl, which changes its deadline but not its revision."""
+        if keys := [item.key for item in self._copy.machine.items.values() if item.value == MORTAL]:
+            self._copy.proposals.submit(
+                Write(cmd.Expire(self._rng.choice(keys), milliseconds(max(TTLS))), 100, lambda: None)
+            )
 
     def _ask(self) -> None:
         """Make a plain read through the node, unless the last one is still under way (rule 3)."""
@@ -178,16 +202,41 @@ class User:
             raise Violation("order", f"{self.process.name}: {what} at {revision} has {found}; it was {expected}")
 
     def _check(self) -> None:
-        copy, machine = self._copy, self._copy.machine
+        machine = self._copy.machine
         if machine.revision < self._seen:
             raise Violation("order", f"{self.process.name} shows revision {machine.revision} after {self._seen}")
         self._seen = machine.revision
         if machine.applied_index != self._compared:
             self._compared = machine.applied_index
-            self._compare("the copy", machine.items, machine.revision, copy.copies)
+            self._check_keys()
+            self._compare_with_node()
         self._cluster.checker.states.fresh(self.process, self.process.link.fresh_as_of, machine.applied_index)
         for watch in self._all_watches:
             watch.read_all()
+
+    def _check_keys(self) -> None:
+        copy, items = self._copy, self._copy.machine.items
+        self._compare("the copy", {key: items[key] for key in items if copy.copies(key)}, copy.revision, copy.copies)
+        for key in self._pinned:
+            pinned = {key: items[key]} if key in items else {}
+            self._compare("a pin", pinned, copy.revision, self._pinned.__contains__)
+
+    def _compare_with_node(self) -> None:
+        """Check rule 6."""
+        copy, name, machine = self._copy, self.process.name, self._cluster.machines.get(self.process.link.address)
+        if copy.prefixes is None or machine is None or machine.node is None:
+            return
+        state = machine.node.machine
+        if state.applied_index != copy.machine.applied_index:
+            return
+        for key, row in copy.machine.items.items():
+            if copy.copies(key) and copy.deadline_of(row) != (due := state.coordination.leases.deadline(row.position)):
+                raise Violation("deadlines", f"{name} expects {key} to expire at {copy.deadline_of(row)}, not {due}")
+        for request in copy.locks._requests.values():
+            standing = standing_in(state, request.number, request.name)
+            expected = WAITING if standing.waits else OVER if standing.token is None else HELD
+            if request.state in (WAITING, HELD) and request.state is not expected:
+                raise Violation("one holder", f"{name} takes its request for {request.state.value}: it is {standing}")
 
     def stop(self) -> None:
         """Start nothing new."""
@@ -230,7 +279,7 @@ class ConnectedPrograms:
             self._users.append(user := User(process, workload, history))
             process.on_end.append(partial(self._has_stopped, process))
             if self._rng.random() < 0.3:
-                process.on_start.append(user.watch_everything)
+                process.on_start.append(partial(user.keep_watching, Interest()))
             if not workload.spanning:
                 self._coordinators.append(Coordinator(process, cluster.checker.coordination))
         self._inject()

@@ -29,6 +29,8 @@ from tests.simulator.healing import members
 
 TTLS = (1.0, 3.0, 6.0)
 NAMES = (("lock", 0), ("shared", 0), ("pool", 2))
+MORTAL = encode("mortal")
+"""The value of the keys that have a ttl, except for counters."""
 
 
 class Coordinator:
@@ -99,7 +101,7 @@ class Coordinator:
             return
         else:
             self._checks.promised(key, ttl)
-            expiring = cmd.Expiring(cmd.Put(encode_key(key), encode("mortal")), milliseconds(ttl), None)
+            expiring = cmd.Expiring(cmd.Put(encode_key(key), MORTAL), milliseconds(ttl), None)
         node.proposals.submit(Write(expiring, 100, lambda: None))
 
     def _ask(self, node: DictCopy) -> None:

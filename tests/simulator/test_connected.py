@@ -9,6 +9,7 @@ import pytest
 
 from replidict.copy.calls import is_recent
 from replidict.copy.proposals import Write
+from replidict.copy.watch_history import Interest
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
@@ -25,7 +26,16 @@ from tests.simulator.scenarios import a_leader, leader, put, until
 
 pytestmark = pytest.mark.simulated
 
-FAULTS = ("kill", "power cut", "pause", "cut off from peers", "cut off from all", "cut off from clients", "deaf")
+FAULTS = (
+    "kill",
+    "power cut",
+    "restart",
+    "pause",
+    "cut off from peers",
+    "cut off from all",
+    "cut off from clients",
+    "deaf",
+)
 
 
 @contextmanager
@@ -42,6 +52,9 @@ def inject(cluster, machine, fault, clients):
     """Begin a fault, and return the function that ends it."""
     if fault in ("kill", "power cut"):
         machine.crash(silently=fault == "power cut")
+        return machine.start
+    if fault == "restart":
+        machine.close()
         return machine.start
     if fault == "pause":
         machine.pause()
@@ -73,8 +86,8 @@ def test_a_failover_costs_nothing(seed):
         ]
         users = [User(process, Workload(pause=0.4, timeout=(60.0, 60.0)), history) for process in processes]
         until(cluster, lambda: all(process.node for process in processes), "all have their copy")
-        for user in users:
-            user.watch_everything()
+        interests = Interest(), Interest(prefix="c"), Interest(prefix="never written")
+        watches = [user.keep_watching(each) for user in users[:-1] for each in rng.sample(interests, 2)]
         locks = [hold_lock(cluster, process) for process in holders]
         for fault in rng.sample(FAULTS, len(FAULTS)):
             victims = [cluster.machines[rng.choice(holders).link.address], leader(cluster) or machines[0]]
@@ -93,7 +106,7 @@ def test_a_failover_costs_nothing(seed):
             user.settle()
         judge(cluster, history)
         assert history.told == Told(done=history.told.done, reads=history.told.reads) and history.told.done > 100
-        assert short_log or not any(user.watch_of_all.losses for user in users[:-1])
+        assert short_log or not any(watch.losses for watch in watches)
 
 
 @pytest.mark.parametrize("seed", [2, 8])

@@ -133,3 +133,19 @@ def no_updates_from_a_node_that_is_behind() -> Replacements:
     original, original_can_feed = PartialCopy._apply_update, CopyFeed._can_feed
     yield PartialCopy, "_apply_update", apply_update
     yield CopyFeed, "_can_feed", can_feed
+
+
+# -- deadlines and pins -----------------------------------------------------------------------------------------------
+
+
+@mutant("effect_feed 1", 40, connected=True)
+def new_deadlines_are_reported() -> Replacements:
+    """A copied key keeps its old deadline after `expire`."""
+    yield EffectFeed, "on_retimed", lambda self, key: None
+
+
+@mutant("partial_copy 4", 40, connected=True)
+def pins_are_repeated_after_reconnecting() -> Replacements:
+    """After a failover, a registration no longer sees its key."""
+    original = PartialCopy.subscription
+    yield PartialCopy, "subscription", lambda self: replace(original(self), pins=[])
