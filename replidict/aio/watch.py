@@ -74,18 +74,16 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
     Only one task at a time may use a watch, but `close` is thread-safe. A watch is closed when it is garbage-collected.
     """
 
-    _is_new = False
-
     def __init__(
         self, driver: Driver, key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
         super().__init__(driver)
         self._reader = ChangeReader(driver.core, key, prefix, after, snapshot, resync, self._waiter.wake)
-        if self._reader.wants_state:
-            self._reader.request_snapshot()
-        elif after is None and driver.core.copy.prefixes is not None:
-            self._is_new = True
+        self._is_new = after is None and self._reader.needs_start
+        if self._is_new and not snapshot:
             asyncio.get_running_loop().call_soon(self._no_longer_new)
+        elif not self._is_new and self._reader.wants_state:
+            self._reader.request_snapshot()
 
     def _no_longer_new(self) -> None:
         self._is_new = False
@@ -93,10 +91,12 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
     @override
     async def _start(self) -> None:
         """The constructor can't wait for the node of a partial copy. So the first `await` does, unless the event loop
-        has run in between: the program may then count on changes that it has caused meanwhile."""
+        has run in between: without a snapshot, the program may then count on changes that it has caused meanwhile."""
         if self._is_new:
             self._is_new = False
             await self._waiter.run(self._reader.start_now(self._waiter))
+            if self._reader.wants_state:
+                self._reader.request_snapshot()
 
     async def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:
         """Wait for the next change. If the call is cancelled, no change is lost: the next call returns it.

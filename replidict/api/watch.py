@@ -299,7 +299,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             confirm(self._copy.reads, lambda: True, self._on_data)
             return
         interest = self._interest
-        if self._copy.copies(interest.prefix if interest.key is None else next(iter(interest.key))):
+        if self._is_copied:
             self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key))
         elif self._fetching is None:
             prefix = None if interest.prefix is None else pack_text(interest.prefix)
@@ -331,11 +331,22 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                     raise
                 self.wants_state = True
 
+    @property
+    def _is_copied(self) -> bool:
+        interest = self._interest
+        return self._copy.copies(interest.prefix if interest.key is None else next(iter(interest.key)))
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether the watch would begin at the revision of a partial copy: see `start_now`."""
+        return self._copy.prefixes is not None and not self._is_early and (self._is_copied or not self.wants_state)
+
     def start_now(self, waiter: Waiter) -> Steps[None]:
         """Wait until the node of a partial copy knows this watch, which the caller has not got yet. The copy's revision
-        may be as old as its last ping. If the node has dropped the changes since then, the watch begins after them."""
+        may be as old as its last ping. If the node has dropped the changes since then, the watch begins after them,
+        and so does a snapshot of copied keys."""
         copy = self._copy
-        if copy.prefixes is None or self.wants_state or in_node_thread() or copy.status().leader is None:
+        if not self.needs_start or in_node_thread() or copy.status().leader is None:
             return
         with suppress(ReadTimeout, HistoryLost):
             yield from waiter.ask(NOTHING_BUT_ORDER, ANSWER_TIME)

@@ -7,8 +7,9 @@ import sys
 import time
 import uuid
 import warnings
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -324,25 +325,23 @@ def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
                 call()
 
 
+@pytest.mark.parametrize(("kind", "snapshot"), [("connected-none", False), ("connected-part", True)])
 @pytest.mark.parametrize("awaited", [False, True])
 @in_a_loop
-async def test_a_new_watch_does_not_need_the_changes_since_the_last_ping(tmp_path, monkeypatch, awaited):
+async def test_a_new_watch_needs_no_changes_since_the_last_ping(tmp_path, monkeypatch, awaited, kind, snapshot):
     monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)
     with (
-        alone(tmp_path / "d", "connected-none", options=Options(history_entries=5), timeout=60) as d,
+        alone(tmp_path / "d", kind, options=Options(history_entries=5), timeout=60) as d,
         ReplicatedDict.connect(d.status().address, timeout=60, **credentials()) as other,
     ):
         for number in range(3):
             other.update(dict.fromkeys(range(10), number))
-            async with AsyncExitStack() as stack:
-                watch = (
-                    await stack.enter_async_context(d.aio.watch("flag"))
-                    if awaited
-                    else stack.enter_context(d.watch("flag"))
-                )
-                other["flag"] = number
-                change = await watch.next(60) if awaited else watch.next(60)
-                assert change.events[0].value == number
+            with closing((d.aio if awaited else d).watch("a", snapshot=snapshot)) as watch:
+                take = watch.next if awaited else partial(asyncio.to_thread, watch.next)
+                async with watch if awaited else nullcontext():
+                    assert not snapshot or (await take(60)).kind == "snapshot"
+                    other["a"] = number
+                    assert (await take(60)).events[0].value == number
 
 
 def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
