@@ -57,7 +57,7 @@ def here(start: Start) -> CoordinationDriver:
 def test_the_tests_of_tooz(tmp_path: Path) -> None:
     """The library's tests for drivers pass, except those that don't apply to this one."""
     tests = ["--pyargs", "tooz.tests.test_coordination"]
-    cases = run_tests(tmp_path, *tests, TOOZ_TEST_URL=f"replidict://{tmp_path}/data")
+    cases = run_tests(tmp_path, *tests, TOOZ_TEST_URL=f"replidict://{tmp_path}/data?copy=false")
     skipped = {name: why for name, why in cases if why}
     assert set(skipped) == set(SKIPPED) and all(SKIPPED[name] in skipped[name] for name in skipped), skipped
     assert len(cases) >= 83
