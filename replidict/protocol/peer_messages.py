@@ -369,6 +369,8 @@ class LinksAre(_Message, frozen=True, tag=20):
     """Why the sender holds the feature level, as a sentence without its subject. Not sent by release 0.4.0."""
     acknowledged: Annotated[dict[Name, Acknowledged], msgspec.Meta(max_length=2 * MEMBERS_MAX)] = {}
     """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
+    closing: Annotated[dict[Name, Name], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
+    """The members that are closing or were closed, each with the id of the process that the sender last saw, if any."""
 
 
 Message = (

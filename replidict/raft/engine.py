@@ -352,6 +352,7 @@ class Engine(SyncObj):
     def identify(self, name: str, process: msg.Process, address: str) -> None:
         """Record which process is at the other end of the connection that is reported next, and where it listens."""
         if (peer := self.peers.get(name)) is not None:
+            peer.closing = peer.closing and process == peer.process
             peer.process, peer.node_id = process, process.node_id
             self.addresses.on_connecting(peer, address)
 
@@ -418,6 +419,7 @@ class Engine(SyncObj):
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         peer.election_timeout = message.election_timeout
         peer.voter_count, peer.voter = message.voter_count, message.voter
+        self.links.changed = self.links.changed or peer.closing != message.closing
         peer.zone, peer.closing = message.zone, message.closing
         if message.closing:
             self.autopilot.check_soon()

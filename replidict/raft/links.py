@@ -8,6 +8,8 @@ Rules:
    more than the silence timeout.
 3. The reports explain failures, find second processes (see `raft.duplicates`), and spread new addresses (see
    `raft.addresses`). Raft itself doesn't use them.
+4. They also name the members that were closed, because a node that joins later may become the leader. A node believes
+   that unless it knows another process of that member.
 """
 
 from __future__ import annotations
@@ -35,8 +37,11 @@ class Links:
             self.tick()
 
     def on_links_are(self, peer: Peer, message: LinksAre) -> None:
-        """Keep a peer's report."""
+        """Keep a peer's report, and learn which members were closed (rule 4)."""
         peer.report, self.changed = message, True
+        for address, process_id in message.closing.items():
+            if (other := self._state.peers.get(address)) is not None and other.process.process_id in ("", process_id):
+                other.closing = True
 
     def tick(self) -> None:
         """Send this node's report to the peers that don't have it yet (rule 1)."""
@@ -56,6 +61,7 @@ class Links:
             refused={peer.address: peer.refused for peer in peers if peer.refused},
             level_hold=self.level_hold,
             acknowledged=state.store.pins.acknowledged,
+            closing={peer.address: peer.process.process_id for peer in peers if peer.closing},
         )
         for peer in peers:
             if peer.connected and peer.report_sent != report:

@@ -71,6 +71,18 @@ def test_a_closing_leader_does_not_leave_its_vote_to_a_leader_of_the_previous_re
         assert members(cluster).voters == {machine.address for machine in (*others, standby)}
 
 
+def test_a_leader_knows_of_a_voter_that_was_closed_before_it_joined():
+    """In a fast deploy, leadership may pass to the new machines before there is a standby for that voter."""
+    with new_cluster(1, 5, OPTIONS) as cluster:
+        _, (one, other, *_), _ = scenarios.start(cluster, standbys=0, voter_count=5)
+        vote_scenarios.close(cluster, one, other)
+        new = scenarios.join(cluster, "new:7000", voter_count=5)
+        until(cluster, lambda: new.address in members(cluster).voters, "it takes one of the votes")
+        scenarios.hand_over(cluster, new)
+        last = scenarios.join(cluster, "last:7000", voter_count=5)
+        until(cluster, lambda: last.address in members(cluster).voters, "it takes the other one", REPLACE_AFTER / 5)
+
+
 def test_any_zone_can_be_lost():
     with new_cluster(1, 3, OPTIONS) as cluster:
         vote_scenarios.every_zone_is_lost_in_turn(cluster)
