@@ -15,6 +15,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 
 ARGUMENTS: dict[str, Any] = {"options": Options(durability="process")}
 URI = f"replidict://{os.getcwd()}/{os.environ.get('PYTEST_XDIST_WORKER', 'data')}"
+MORE_RUNS = pytest.mark.flaky(max_runs=10).mark
 
 utils = importlib.import_module("tests.utils")
 for kind in ("all_storage", "moving_window_storage", "sliding_window_counter_storage"):
@@ -29,6 +30,10 @@ def classes_of(module: str) -> dict[str, Any]:
     names = [name for name in found if name.startswith("Test") and name not in ("TestBaseStorage", "TestStorageErrors")]
     for name in names:
         found[name].pytestmark.append(pytest.mark.anyio.mark)  # runs its coroutines, as pytest-asyncio would
+        for test in vars(found[name]).values():
+            if any(mark.name == "flaky" for mark in getattr(test, "pytestmark", ())):
+                # These allow 30 ms for several calls. On a busy machine, the library's three runs are too few.
+                test.pytestmark = [*(mark for mark in test.pytestmark if mark.name != "flaky"), MORE_RUNS]
     return {f"{name}_{module.replace('.', '_')}": found[name] for name in names}
 
 

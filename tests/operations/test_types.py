@@ -120,6 +120,7 @@ async def through_coroutines(a, kind, one):
     return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
+@pytest.mark.parametrize("dict_of_each_copy", ["own", "attached-part"], indirect=True)  # "a/" is copied, "v/" is not
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
