@@ -14,7 +14,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec, infos_of
 from replidict.copy.proposals import result_of
 from replidict.copy.queries import Holders
-from replidict.copy.waiting import Pending, Steps, Waiter
+from replidict.copy.waiting import ANSWER_TIME, Pending, Steps, Waiter
 from replidict.errors import (
     LockLost,
     LockTimeout,
@@ -33,9 +33,6 @@ from replidict.runtime.threads import in_node_thread
 from replidict.status import LockInfo
 
 logger = Logger(__name__)
-
-ANSWER_TIME = 1.0
-"""A cluster that has a leader may need this many seconds to answer a request, without anything being wrong."""
 
 # -- held lock --------------------------------------------------------------------------------------------------------
 #

@@ -181,7 +181,12 @@ class RemoteEntryReader(EntryReader[V]):
         self.position, self._is_placed = after or 0, False
         self._page, self._rows = Answer(), dict[str, Item]()
         self._fetching: QueryRead | None = None
-        self._fetch(since=self.cursor.revision if after is None else None)
+        self._has_raised = False  # whether the caller has seen the error of `_fetching`
+        try:
+            self._fetch(since=self.cursor.revision if after is None else None)
+        except BaseException:
+            self.cursor.close()
+            raise
 
     def _fetch(self, since: int | None = None, *, linearizable: bool = False) -> None:
         self._arm()
@@ -207,16 +212,22 @@ class RemoteEntryReader(EntryReader[V]):
         return next((number for number in numbers if number > after), self._last() + 1)
 
     def place(self) -> None:
-        """Take the page that has arrived, if any. The first one says where the follower begins."""
+        """Take the page that has arrived, if any. The first one says where the follower begins. If the query has
+        failed, raise its error. The next call then asks again."""
         fetching = self._fetching
         if fetching is None or not fetching.answered:
             return
+        assert isinstance(fetching.query, ReadEntries)
+        if self._has_raised:
+            self._has_raised = False
+            self._fetch(fetching.query.since, linearizable=fetching.linearizable)
+            return
+        self._has_raised = fetching.error is not None
         self._fetching, self._page = None, fetching.take()
         self._rows = {key: row for row in self._page.rows if isinstance(key := decode_key(row.key), str)}
         if self._is_placed:
             return
         if self.position <= self._last() or fetching.linearizable:
-            assert isinstance(fetching.query, ReadEntries)
             is_from_start = fetching.query.since is None and not self.position
             self.position = self._oldest() - 1 if is_from_start else self._page.position
             self._reached = self._last() if self.position > self._last() else None
@@ -462,8 +473,12 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         self._copy.await_copy()
         self._reader = reader = entry_reader(core, prefix, after, self._waiter.wake)
         if isinstance(reader, RemoteEntryReader):
-            self._waiter.run(reader.wait(0.0))
-            reader.place()
+            try:
+                self._waiter.run(reader.wait(0.0))
+                reader.place()
+            except BaseException:
+                self.close()
+                raise
 
     def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry.

@@ -15,7 +15,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer
 from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.copy.reads import QueryRead, confirm
-from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.errors import (
     ClosedError,
@@ -49,9 +49,6 @@ Given = TypeVar("Given")
 
 _State: TypeAlias = Collection[tuple[Hashable, Item]]
 
-
-ANSWER_TIME = 1.0
-"""How long a node that works may take to answer a query, in seconds."""
 
 ANY: Final[Any] = type("ANY", (), {"__repr__": lambda self: "ANY", "__slots__": ()})()
 """The default for the argument `key` of `watch`: watch every key."""
@@ -167,7 +164,7 @@ class Reader(Generic[Given]):
 def wait_for_node(copy: DictCopy, seconds: float | None) -> Steps[bool]:
     """Like `Reader.wait`, for a reader of a partial copy that has sent a query. A full copy would have the answer at
     once, so even a caller without time gives a node that seems to work the time to answer."""
-    if seconds is not None and seconds < ANSWER_TIME and copy.status().leader is not None:
+    if seconds is not None and seconds < ANSWER_TIME and copy.reads.is_served:
         seconds = ANSWER_TIME
     return (yield seconds)
 

@@ -98,6 +98,9 @@ def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], obj
 class Reads:
     """The linearizable reads of one process. Any thread may call `submit`. Only the node's thread may use the rest."""
 
+    is_served = False
+    """Whether the node of a partial copy has sent an update on this connection."""
+
     def __init__(self, consensus: Consensus, coordination: CoordinationState, wake: Callable[[], None]) -> None:
         self._coordination = coordination
         self._consensus, self._wake = consensus, wake

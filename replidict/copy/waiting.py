@@ -38,6 +38,9 @@ Arguments = TypeVarTuple("Arguments")
 Steps: TypeAlias = Generator[float | None, bool, Returned]
 """A generator that yields timeouts, and learns whether it was woken (rule 1)."""
 
+ANSWER_TIME = 1.0
+"""A node or a cluster that works may need this many seconds to answer a request."""
+
 on_write: ContextVar[Callable[[DictCopy, Prepared], object] | None] = ContextVar("replidict.on_write", default=None)
 """A function that is called before each write that this thread or task waits for. A transaction's body sets it, to
 notice writes that bypass the transaction."""
@@ -110,7 +113,8 @@ class Waiter(ABC):
             yield from self.until_readable(max(deadline - copy.clock(), 0.0))
 
     def ask(self, query: Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
-        """Send a query to the node of a partial copy, and return the answer."""
+        """Send a query to the node of a partial copy, and return the answer. A full copy needs no time for a plain
+        read, so without any time, a node that seems to work still gets `ANSWER_TIME`."""
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "this process doesn't copy what was to be read")
         read = QueryRead(self.wake, query, linearizable)
@@ -118,6 +122,8 @@ class Waiter(ABC):
             submit_read(self.copy, read, seconds)
         else:
             self.copy.reads.submit(read)
+            if not seconds and self.copy.reads.is_served:
+                seconds = ANSWER_TIME
         return (yield from answer_of(self.copy, read, seconds))
 
     def until_readable(self, seconds: float) -> Steps[None]:

@@ -464,17 +464,23 @@ class Tap:
         history.waiters.opened[self] = None
         history.copying += not is_watch
 
+    @property
+    def has_lost(self) -> bool:
+        """Whether changes were dropped that may be of interest, and have not been taken."""
+        history, first = self._history, self.first
+        if first is None or self.revision >= history.oldest:
+            return False
+        return first < 0 or (first < history.end and not history.piece(first))
+
     def take(self) -> range | None:
         """Return the numbers of the pieces that may have new changes of interest, or None if some were dropped. In
         either case, continue with the next change."""
-        history, first, after = self._history, self.first, self.revision
+        history, first, after, has_lost = self._history, self.first, self.revision, self.has_lost
         self.first, self.revision = None, max(after, history.newest)
         history.waiters.arm(self)
         if first is None:
             return range(history.end, history.end)
-        if after < history.oldest and (first < 0 or (first < history.end and not history.piece(first))):
-            return None
-        return range(max(first, history.find(after)), history.end)
+        return None if has_lost else range(max(first, history.find(after)), history.end)
 
     def close(self) -> None:
         """Stop following the history."""

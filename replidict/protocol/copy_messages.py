@@ -93,6 +93,8 @@ class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: bytes | None
     prefix: bytes | None
     after: int
+    from_now: bool = False
+    """Whether `after` is only the last revision that the process had heard of when the watch was opened."""
 
 
 class Subscribe(_AttachMessage, frozen=True, tag=15):

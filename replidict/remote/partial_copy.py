@@ -102,7 +102,7 @@ class PartialCopy(RemoteCopy):
     def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
         if self.prefixes is None:
             return super().cursor(interest, wake, after)
-        cursor = self._watches.open(interest, wake, self.shown_revision if after is None else after)
+        cursor = self._watches.open(interest, wake, after)
         self._wake()
         return cursor
 

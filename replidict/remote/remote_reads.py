@@ -50,8 +50,6 @@ class RemoteReads(Reads):
         """Some values that were recently read, by their encoded keys. Any thread may look them up."""
         self.asks_node = True
         """False if the copy has all keys after all. It then uses read indexes, like any other."""
-        self.is_served = False
-        """Whether the node has sent an update on this connection."""
 
     @property
     @override

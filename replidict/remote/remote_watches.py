@@ -38,6 +38,7 @@ class _WatchHistory(History):
     """The changes that the node has sent for one watch."""
 
     cursor: Cursor
+    from_now: bool
     is_described = False
     """Whether the watch was sent to the node on this connection."""
 
@@ -93,12 +94,13 @@ class RemoteWatches:
         self._reached = _Reached(0)
         self._changed: list[_WatchHistory] = []
 
-    def open(self, interest: Interest, wake: Callable[[], object], after: int) -> Cursor:
-        """Open a watch for the changes after a revision."""
+    def open(self, interest: Interest, wake: Callable[[], object], after: int | None) -> Cursor:
+        """Open a watch for the changes after a revision, or from now on."""
+        now = self._machine.shown_revision
         # If `after` turns out to be from another cluster, the cursor goes back to a snapshot.
-        history = _WatchHistory(self._machine, self._options, min(after, self._machine.shown_revision))
-        number = self._next_number()
-        history.cursor = Cursor(history, interest, wake, after)
+        history = _WatchHistory(self._machine, self._options, now if after is None else min(after, now))
+        number, history.from_now = self._next_number(), after is None
+        history.cursor = Cursor(history, interest, wake, now if after is None else after)
         self._histories[number] = history
         self.new.append(number)
         return history.cursor
@@ -123,7 +125,7 @@ class RemoteWatches:
             if (history := self._histories.get(number)) is not None and not history.is_described:
                 history.is_described, interest = True, history.cursor.interest
                 prefix = None if interest.prefix is None else pack_text(interest.prefix)
-                found.append(msg.Watched(number, interest.encoded, prefix, history.announced))
+                found.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.from_now))
         return found
 
     def take_closed(self) -> list[int]:

@@ -14,6 +14,8 @@ Rules:
    after reconnecting, and the copy returns the results of the original.
 6. A partial copy knows nothing of keys that are hidden before they expire. So an answer that may lack such keys waits
    until they are removed, unless there is no leader to do that.
+7. A process's revision may be as old as its last ping. If the history has dropped changes since then, a watch "from now
+   on" begins after them, unless the process may have read the older values from its copy after it opened the watch.
 """
 
 from __future__ import annotations
@@ -225,6 +227,7 @@ class EffectFeed:
         self._pages: Stream | None = None
         self._gatherings: deque[Gathering] = deque()
         self._index = -1
+        self._copy_changed_at = 0  # the revision of the last update that had changes for the copy
         self._settings: list[bytes | None] = []
 
     # -- messages from the process ------------------------------------------------------------------------------------
@@ -247,9 +250,16 @@ class EffectFeed:
             keys = None if each.key is None else frozenset([canonical_key(each.key)])
             interest = Interest(keys, None if each.prefix is None else unpack_text(each.prefix))
             wake = partial(self._on_watch, each.number)
-            self._watches[each.number] = Tap(history, interest, wake, each.after, is_watch=True)
+            self._watches[each.number] = Tap(history, interest, wake, self._start_of(each), is_watch=True)
             self._changed_watches[each.number] = True
         self._follow(wanted.leases, dict(wanted.requests))
+
+    def _start_of(self, watch: msg.Watched) -> int:
+        """Return the revision after which a watch begins (rule 7)."""
+        is_copy_current = not self._needs_whole and watch.after >= self._copy_changed_at
+        if watch.from_now and is_copy_current and not any(tap.has_lost for tap in self._taps.values()):
+            return max(watch.after, self._node.history.oldest)
+        return watch.after
 
     def on_command(self, command: cmd.Batch | cmd.OpenSession) -> None:
         """Wait for the outcome of a command that the process has sent (rule 5)."""
@@ -459,6 +469,8 @@ class EffectFeed:
             history.wake()
         pieces = self._pieces_of(self._taps.values())
         is_whole, self._needs_whole = self._needs_whole or pieces is None, False
+        if is_whole or pieces:
+            self._copy_changed_at = machine.revision
         streams = [self._whole_copy() if is_whole or pieces is None else self._changes_of_copy(pieces)]
         keys, self._changed_keys = self._changed_keys, {}
         streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))

@@ -406,3 +406,58 @@ def test_a_registration_keeps_the_unknown_fields_of_a_key_that_is_not_copied(nod
         assert node.get("services/a", linearizable=True) == {"port": 2, "zone": "west"}
         registration.update(Service(3))
         assert node.get("services/a", linearizable=True) == {"port": 3, "zone": "west"}
+
+
+@pytest.mark.parametrize("copy", [False, "flags/"])
+@in_a_loop
+async def test_a_watch_that_is_awaited_later_does_not_need_the_changes_since_the_last_ping(tmp_path, address, copy):
+    options = Options(history_entries=5)
+    with (
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
+        ReplicatedDict.connect(address, copy=copy, timeout=60, **credentials()) as d,
+    ):
+        with standing_still(d):
+            node.update(dict.fromkeys(range(10)))
+            watch = d.aio.watch("flags/a")
+        assert await d.aio.get("users/1") is None
+        node["flags/a"] = 1
+        assert (await watch.next(60)).events[0].value == 1
+
+
+@in_a_loop
+async def test_a_new_watch_does_not_skip_a_change_to_a_value_that_was_then_read_from_the_copy(tmp_path, address):
+    options = Options(history_entries=5)
+    with (
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
+        ReplicatedDict.connect(address, copy="flags/", timeout=60, **credentials()) as d,
+    ):
+        with standing_still(d):
+            node["flags/a"] = 1
+            node.update(dict.fromkeys(range(10)))
+            watch = d.aio.watch("flags/a")
+            assert "flags/a" not in d
+        await d.aio.barrier()
+        with pytest.raises(HistoryLost):
+            await watch.next(60)
+
+
+def test_a_plain_read_needs_no_timeout(node, connect, monkeypatch):
+    monkeypatch.setattr("replidict.copy.waiting.ANSWER_TIME", 60)
+    d = connect(False)
+    assert d.get("users/1", timeout=0) == d.versioned("users/1", timeout=0).value == "alice"
+    assert asyncio.run(d.aio.get("users/1", timeout=0)) == "alice" and d.queues(timeout=0) == {}
+    node.close()
+    wait_until(lambda: not copy_of(d).link.accepted, "it has noticed")
+    with pytest.raises(ReadTimeout, match="within 0 s"):
+        d.get("users/1", timeout=0)
+
+
+def test_a_follower_asks_again_after_its_query_has_failed(node, connect, monkeypatch):
+    with connect(False).stream("log/").follow() as entries:
+        assert entries.next(0) is None
+        with monkeypatch.context() as patched:
+            patched.setattr(answers, "entries_of", lambda *_, **__: 1 / 0)
+            node.stream("log/").append("first")
+            with pytest.raises(ReplidictError, match="internal error of the node"):
+                entries.next(60)
+        assert entries.next(60) == (1, "first")
