@@ -93,8 +93,9 @@ class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: bytes | None
     prefix: bytes | None
     after: int
-    from_now: bool = False
-    """Whether `after` is only the last revision that the process had heard of when the watch was opened."""
+    """At most the last revision that the process has heard of."""
+    wanted: int | None = 0
+    """For a new watch: the revision that its caller has named, which may be higher, or None for "from now on"."""
 
 
 class Subscribe(_AttachMessage, frozen=True, tag=15):

@@ -89,6 +89,11 @@ class PartialCopy(RemoteCopy):
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
+    @property
+    @override
+    def is_receiving_state(self) -> bool:
+        return super().is_receiving_state or (bool(self._update) and not self.reads.is_served)
+
     @override
     def status(self) -> Status:
         status, progress = super().status(), self._progress

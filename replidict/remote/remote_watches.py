@@ -38,7 +38,8 @@ class _WatchHistory(History):
     """The changes that the node has sent for one watch."""
 
     cursor: Cursor
-    from_now: bool
+    wanted: int | None
+    """See `Watched.wanted`. 0 once a node has confirmed the watch."""
     is_described = False
     """Whether the watch was sent to the node on this connection."""
 
@@ -99,7 +100,7 @@ class RemoteWatches:
         now = self._machine.shown_revision
         # If `after` turns out to be from another cluster, the cursor goes back to a snapshot.
         history = _WatchHistory(self._machine, self._options, now if after is None else min(after, now))
-        number, history.from_now = self._next_number(), after is None
+        number, history.wanted = self._next_number(), after
         history.cursor = Cursor(history, interest, wake, now if after is None else after)
         self._histories[number] = history
         self.new.append(number)
@@ -125,7 +126,7 @@ class RemoteWatches:
             if (history := self._histories.get(number)) is not None and not history.is_described:
                 history.is_described, interest = True, history.cursor.interest
                 prefix = None if interest.prefix is None else pack_text(interest.prefix)
-                found.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.from_now))
+                found.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.wanted))
         return found
 
     def take_closed(self) -> list[int]:
@@ -148,7 +149,7 @@ class RemoteWatches:
         self._reached.revision = revision
         for each in confirmed:
             if (history := self._histories.get(each.watch)) is not None:
-                history.reached = self._reached
+                history.reached, history.wanted = self._reached, 0
 
     def on_disconnected(self) -> None:
         """Keep all watches at the revision that they have reached."""

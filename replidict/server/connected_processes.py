@@ -165,6 +165,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
             state, time = engine.state, self._node.cluster_clock.now()
             if (effects := process.effects) is not None:
+                if self._reported is None:  # there was no step since the first process came, so there is no status
+                    self._report_status(engine.clock())
                 self._send_status(process)
                 effects.report_progress(state.commit_index)
                 self._send_effects_now(process, effects)

@@ -256,9 +256,12 @@ class EffectFeed:
 
     def _start_of(self, watch: msg.Watched) -> int:
         """Return the revision after which a watch begins (rule 7)."""
+        history = self._node.history
+        if watch.wanted is not None:  # a revision that this node has not reached may be from another cluster
+            return watch.wanted if watch.after < watch.wanted <= history.newest else watch.after
         is_copy_current = not self._needs_whole and watch.after >= self._copy_changed_at
-        if watch.from_now and is_copy_current and not any(tap.has_lost for tap in self._taps.values()):
-            return max(watch.after, self._node.history.oldest)
+        if is_copy_current and not any(tap.has_lost for tap in self._taps.values()):
+            return max(watch.after, history.oldest)
         return watch.after
 
     def on_command(self, command: cmd.Batch | cmd.OpenSession) -> None:

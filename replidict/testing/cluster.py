@@ -42,7 +42,7 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
     A port stays free until its node starts. So the most recent ports are not returned again, and each worker of
     pytest-xdist has its own. Another program may still take one.
     """
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw") or 0)
+    worker = int("".join(filter(str.isdecimal, os.environ.get("PYTEST_XDIST_WORKER", ""))) or 0)  # `--tx` can name it
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     own, found = ports[worker % workers :: workers], list[int]()
     avoided = [*_recent][: len(own) // 2]

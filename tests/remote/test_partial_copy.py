@@ -28,6 +28,7 @@ from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
 from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
+from replidict.remote.network_link import NetworkLink
 from replidict.server import effect_feed
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
@@ -461,3 +462,39 @@ def test_a_follower_asks_again_after_its_query_has_failed(node, connect, monkeyp
             with pytest.raises(ReplidictError, match="internal error of the node"):
                 entries.next(60)
         assert entries.next(60) == (1, "first")
+
+
+def test_a_watch_resumes_after_a_revision_that_the_process_has_not_heard_of_yet(tmp_path, address):
+    options = Options(history_entries=5)
+    with (
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
+        ReplicatedDict.connect(address, copy=False, timeout=60, **credentials()) as d,
+    ):
+        node.update(dict.fromkeys(range(10)))
+        with d.watch("flag", after=node.set("flag", 1) - 1) as watch:
+            assert watch.next(60).events[0].value == 1
+
+
+def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, connect, monkeypatch):
+    """Nor is it empty, if there was no earlier connection."""
+    reports, on_status = [], NetworkLink.on_status
+    monkeypatch.setattr(NetworkLink, "on_status", lambda link, it: (reports.append(it), on_status(link, it)))
+    connect(False).close()
+    wait_until(lambda: not runner_of(node)._connected._processes, "the node has noticed")
+    reports.clear()
+    revision = node.set("users/2", "bob")
+    connect(False)
+    wait_until(lambda: reports, "the node has reported")
+    assert reports[0].status.revision == revision
+
+
+def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monkeypatch):
+    """Meanwhile `connect` does not time out, and the process does not look for another node."""
+    monkeypatch.setattr(effect_feed, "CHUNK_BYTES", 1000)
+    node.update({f"flags/{number}": number for number in range(100)})
+    d = connect("flags/")
+    copy, on_message, arriving = copy_of(d), copy_of(d).on_message, []
+    monkeypatch.setattr(copy, "on_message", lambda it: (on_message(it), arriving.append(copy.is_receiving_state)))
+    copy.call_and_wait(lambda: copy.link.move_on("it is told to"))
+    d.barrier()
+    assert any(arriving) and not copy.is_receiving_state
