@@ -82,7 +82,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return
         if not self._processes:
             self._node.after_step += (self.step,)
-            self._reported = None
+            self._reported = self._status = None  # nothing was reported while no process was connected
         process = _RemoteProcess(connection)
         self._processes[id(process)] = process
         connection.listen(partial(self._on_message, process), partial(self._on_activity, process))

@@ -121,7 +121,7 @@ class CopyFeed(ABC, Generic[Served]):
         self._readers = Workers(f"replidict {node.engine.address} {kind} reads", THREADS)
         self._effects = EffectFeeds(node, self._readers)
         self._may_copy_state = True
-        self._status = b""  # the last `NodeStatus` message
+        self._status: bytes | None = None  # the last `NodeStatus` message
         self._route: object = None
         self._routes = 0
         self._reported: object = None

@@ -110,6 +110,8 @@ class SimulatedEnd:
             try:
                 self._on_message(body)
             except WireError as error:
+                if error.code == "protocol":
+                    raise Violation("protocol", f"{self.name} refuses a frame of {self.remote}: {error.text}") from None
                 self.close(error.text)
 
 
@@ -157,15 +159,16 @@ class Listeners:
             if node is not None and machine.node is node:
                 node.call(function)
 
-        def accept() -> None:
-            self.serving[address].add(theirs)
-            theirs.post(partial(setattr, ours, "opened", True))
+        def opened() -> None:
+            """As in the real handshake, the node finishes last, perhaps in one step with the first message."""
+            ours.opened = True
+            ours.post(lambda: theirs.dead or self.serving[address].add(theirs))
 
         ours.other = theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
         theirs.other = ours
         self.ends[address].append(theirs)
         if node is not None:
-            ours.post(accept)
+            ours.post(partial(theirs.post, opened))
         elif machine.powered:
             theirs.close()
 

@@ -136,6 +136,7 @@ def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
     end = SimulatedEnd(listeners.world, rng, "program", lambda: loop.now, lambda function: function())
     end.listen(on_message, lambda: None)
     listeners.connect(end, machine.address, rng)
+    until(listeners.world, end.is_open, "the handshake is over")
     end.send(msg.encode(msg.Connect(msg.VERSION, OLDEST.version, "", 0, False, 0.0)))
     return end
 

@@ -203,6 +203,24 @@ def test_a_node_without_processes_does_no_work_for_them():
         until(cluster, lambda: not first.node.after_step, "the node has stopped serving processes")
 
 
+def test_the_first_process_of_a_node_gets_a_current_status():
+    """It may introduce itself before the node has made one, or while the node only has one from long ago."""
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        for number in range(2):
+            process = ConnectedProcess(listeners, f"c{number}", [first.address], copy=())
+            until(cluster, lambda link=process.link: link.connection is not None, "it has introduced itself")
+            first.pause()
+            wait(cluster, 0.05)
+            first.resume()
+            until(cluster, lambda link=process.link: link.last_status is not None, "it has a status")
+            assert process.link.last_status.status.revision == number
+            process.copy.stop(StorageError("closed"))
+            wait(cluster, 0.1)
+            put(first, number)
+            wait(cluster, 0.1)
+
+
 def test_a_reused_address_does_not_stop_a_process(monkeypatch):
     """A node of another cluster is skipped, as long as a member of the right one can be reached."""
     identity = connected_processes.cluster_identity

@@ -19,9 +19,8 @@ FOUND_BY = {
     "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1,
     "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 1,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
-    "queries-wait-for-the-read-index": 4, "refuse-before-it-is-proposed": 4, "remember-what-was-dropped": 2,
-    "resend-in-the-same-session": 1, "send-again-what-may-be-lost": 1, "state-and-index-in-one-transaction": 3,
-    "tell-who-the-members-are": 1, "wait-for-the-read-index": 4,
+    "refuse-before-it-is-proposed": 4, "remember-what-was-dropped": 2, "send-again-what-may-be-lost": 1,
+    "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1, "wait-for-the-read-index": 4,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
