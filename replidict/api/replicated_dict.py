@@ -1700,6 +1700,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ValueError: `ttl` is not a positive number.
             EncodingError, DiskFull: The key or the value can't be stored.
             OutcomeUnknown: The key was not stored within the dict's timeout. If it is stored later, it is deleted.
+            NotCommitted: With `keep_unknown=True`, the key is not copied, and could not be read in time.
             ClosedError, StorageError: The node has stopped.
 
         Example:

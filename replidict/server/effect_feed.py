@@ -20,6 +20,7 @@ Rules:
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -61,6 +62,9 @@ EFFECT_BYTES = 256
 SEARCH_AT_ONCE = 4000
 """How many keys or changes are searched in one go."""
 
+RANGES_AT_ONCE = 50
+"""How many ranges are looked up in one go. For more, the dict is searched in steps."""
+
 PENDING_MAX = 10_000
 """A process is disconnected if it has this many queries or batches whose answers it has not been sent."""
 
@@ -79,7 +83,7 @@ class Gathering:
     def __init__(self, machine: StateMachine, ranges: Sequence[KeyRange] | None) -> None:
         # The garbage collector would search one long list again and again, and freeing it would be a long step.
         self._parts: deque[tuple[Item, ...]] = deque()
-        self._bounds = None if ranges is None else [each.bounds() for each in ranges]
+        self._edges = None if ranges is None else _edges_of(ranges)
         self._rest: Iterator[tuple[Hashable, Item]] | None = None
         if ranges is not None and (few := _few_in(machine, ranges)) is not None:
             self._parts.append(few)
@@ -96,11 +100,10 @@ class Gathering:
         part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
         if len(part) < SEARCH_AT_ONCE:
             self._rest = None
-        found = [item for _, item in part] if self._bounds is None else []
-        for first, behind in self._bounds or ():
-            found += [
-                item for key, item in part if type(key) is str and first <= key and (behind is None or key < behind)
-            ]
+        if (edges := self._edges) is None:
+            found = [item for _, item in part]
+        else:
+            found = [item for key, item in part if type(key) is str and bisect_right(edges, key) % 2]
         self._parts.append(tuple(found))
 
     def wait(self) -> Iterator[None]:
@@ -114,8 +117,16 @@ class Gathering:
             yield from self._parts.popleft()
 
 
+def _edges_of(ranges: Sequence[KeyRange]) -> list[str]:
+    """Return where ranges that don't overlap begin and end, sorted. A key in a range follows an odd number of edges."""
+    bounds = [(first, behind) for first, behind in map(KeyRange.bounds, ranges) if behind is None or first < behind]
+    return sorted(edge for pair in bounds for edge in pair if edge is not None)
+
+
 def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
     """Return the items in these ranges, or None if they can't be found in one step."""
+    if len(ranges) > RANGES_AT_ONCE:
+        return None
     found: list[Item] = []
     for each in ranges:
         items = machine.key_runs.within(each, 5 * SEARCH_AT_ONCE - len(found), machine.next_position)

@@ -26,6 +26,7 @@ from replidict.api.transact import Attempts
 from replidict.copy.effects import BatchOutcome, decode_effects
 from replidict.copy.queries import Count, Find, Pairs
 from replidict.copy.reads import QueryRead
+from replidict.machine.key_runs import KeyRuns
 from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.remote.network_link import NetworkLink
@@ -498,3 +499,12 @@ def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monke
     copy.call_and_wait(lambda: copy.link.move_on("it is told to"))
     d.barrier()
     assert any(arriving) and not copy.is_receiving_state
+
+
+def test_many_prefixes_are_found_with_one_search(node, connect, monkeypatch):
+    """A search for each of them would hold up the node's writes."""
+    monkeypatch.setattr(KeyRuns, "within", None)
+    node.update({f"{number}{end}": 1 for number in range(400) for end in ("", "/", "/a", "0/")} | {"\U0010ffff!": 1})
+    prefixes = (*(f"{number}/" for number in range(0, 400, 2)), "a", "b", "\U0010ffff")
+    d = connect(prefixes)
+    assert list(copy_of(d).machine.items) == [key for key in node if key.startswith(prefixes)]
