@@ -270,6 +270,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """Return a consistent snapshot of this node's copy as a plain dict. Another thread decodes the values."""
         core = self._core
         await self._catch_up(False, None, None)
+        if core.copy.lacks_data:
+            await self._driver.run(Waiter.until_it_has_data, core.timeout)
         if core.copy.copies(core.keyspace.prefix):
             return await in_thread(self.sync.snapshot)
         answer = await self._driver.run(asking, core.keyspace.query_for_all(), core.timeout)  # this can be cancelled

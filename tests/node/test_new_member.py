@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from replidict import ReadTimeout, ReplicatedDict, ReplidictError
+from replidict.api.internals import let_attach
 from replidict.raft import replication
 from replidict.raft.replication import Replication
 from tests.support.clusters import credentials, free_addresses, wait_until
@@ -107,6 +108,23 @@ def test_a_program_that_shares_a_new_member_waits_too(start, feed):
             return await watch.next(LONG)
 
     assert {event.key: event.value for event in asyncio.run(first_change()).events} == d.snapshot() == DATA
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
+    feed.limit = feed.halfway
+    node = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=LONG)
+    wait_until(lambda: node.get("first") == 1, "it has a part of the data")
+    let_attach(node)
+
+    async def snapshot(a):
+        taken = asyncio.ensure_future(a.snapshot())
+        await asyncio.wait([taken], timeout=SHORT)
+        feed.send_all()
+        return await taken
+
+    with ReplicatedDict.attach(tmp_path / "new", copy=False, timeout=LONG) as d:
+        assert d["first"] == 1 and asyncio.run(snapshot(d.aio)) == DATA
 
 
 def test_a_founder_without_its_peers_can_be_read_but_not_backed_up(start, tmp_path):
