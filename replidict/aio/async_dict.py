@@ -829,10 +829,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     async def members(self) -> tuple[Member, ...]:
         """Return the members of the cluster. See `ReplicatedDict.members`.
 
-        This method runs in a separate thread, as do `backup`, `close` and the methods that change the cluster. A
-        cancelled call waits for its thread to finish, and then raises `CancelledError`.
+        This method runs in a separate thread, as do `backup`, `close` and the methods that change the cluster. If it is
+        cancelled, it raises `CancelledError` at once. The others first wait for their thread to finish.
         """
-        return await in_thread(self.sync.members)
+        return await in_thread(self.sync.members, only_reads=True)
 
     async def add_peer(self, address: str, *, voter: bool = True, timeout: Seconds | None = None) -> None:
         """Add a member, or promote a learner to a voter. See `ReplicatedDict.add_peer`."""

@@ -19,10 +19,14 @@ from replidict.runtime.cancellation import Cancellation
 from replidict.runtime.threads import OWN_THREADS, clock
 
 
-async def in_thread(function: Callable[[], Returned], *, cancellable: bool = False) -> Returned:
+async def in_thread(
+    function: Callable[[], Returned], *, cancellable: bool = False, only_reads: bool = False
+) -> Returned:
     """Run a blocking function in a dedicated thread, and return its result. A cancelled call waits until the thread
-    has finished. If the function is `cancellable`, it is told to give up (see `runtime.cancellation`)."""
+    has finished, unless the function `only_reads`. If the function is `cancellable`, it is told to give up (see
+    `runtime.cancellation`)."""
     outcome: Future[Returned] = Future()
+    outcome.set_running_or_notify_cancel()  # so that the thread can set it even if `over` is cancelled
     cancellation = Cancellation()
 
     def run() -> None:
@@ -35,6 +39,8 @@ async def in_thread(function: Callable[[], Returned], *, cancellable: bool = Fal
     # `OwnThread` calls it.
     threading.Thread(target=run, name=f"{OWN_THREADS}aio", daemon=True).start()
     over: asyncio.Future[Returned] = asyncio.wrap_future(outcome)
+    if only_reads:
+        return await over
     try:
         await ended(over, on_cancel=cancellation.request if cancellable else None)
     except CancelledError:

@@ -266,6 +266,16 @@ def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> Non
 
 
 @in_a_loop
+async def test_members_is_cancelled_while_no_node_answers(tmp_path: Path) -> None:
+    with alone(tmp_path / "d", "connected-none", timeout=60) as d, standing_still(d):
+        members = asyncio.ensure_future(d.aio.members())
+        await asyncio.sleep(0)
+        members.cancel()
+        await asyncio.wait([members], timeout=10)
+        assert members.cancelled()
+
+
+@in_a_loop
 async def test_stopped_twice(d: Dict) -> None:
     """If two callers stop a candidate, both wait until its work has ended. The work holds the lock until then, and its
     error is kept."""
