@@ -407,9 +407,10 @@ async def test_locks(a: Async) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @in_a_loop
-async def test_watching(tmp_path: Path, kind: str) -> None:
+async def test_watching(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch reports each change once, in order. It can begin with a snapshot, and raises `HistoryLost` if it has
     missed changes."""
+    monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)  # how long `next(0)` waits for a fetched snapshot
     with alone(tmp_path / "d", kind, options=replace(QUICK, history_entries=10), timeout=60) as d:
         a = d.aio
         await a.set("x", 0)
