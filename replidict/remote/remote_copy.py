@@ -25,7 +25,7 @@ from typing_extensions import override
 
 from replidict.copy.dict_copy import OF_PARENT, DictCopy
 from replidict.copy.locks import holder_at
-from replidict.errors import ReplidictError
+from replidict.errors import ReadTimeout, ReplidictError
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
 from replidict.machine.state_machine import LoadedState, StateMachine
@@ -107,7 +107,14 @@ class RemoteCopy(DictCopy):
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
-        return super().copy_timeout(seconds) if self.link.accepted else self.link.unreachable(seconds)
+        if not self.link.accepted:
+            return self.link.unreachable(seconds)
+        if self.link.leader is None and not self.is_receiving_state:
+            return super().copy_timeout(seconds)  # the node withholds its own copy
+        return ReadTimeout(
+            f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s: use a longer "
+            "timeout, or check whether the node is overloaded or still catching up"
+        )
 
     @property
     def is_receiving_state(self) -> bool:

@@ -508,3 +508,9 @@ def test_many_prefixes_are_found_with_one_search(node, connect, monkeypatch):
     prefixes = (*(f"{number}/" for number in range(0, 400, 2)), "a", "b", "\U0010ffff")
     d = connect(prefixes)
     assert list(copy_of(d).machine.items) == [key for key in node if key.startswith(prefixes)]
+
+
+def test_a_node_that_is_slow_to_send_the_copy_is_not_said_to_have_crashed(connect):
+    copy = copy_of(connect("flags/"))
+    wait_until(lambda: copy.link.leader is not None, "the node has reported")
+    assert "its copy has not arrived within 3 s" in str(copy.copy_timeout(3))
