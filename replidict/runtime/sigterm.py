@@ -9,6 +9,8 @@ Rules:
    child before its fork hooks have run, so SIGTERM is blocked until then.
 4. Python runs a handler only when the main thread returns from C, which may take hours. So on Linux, the kernel is told
    to restore the default when it delivers the signal. Another thread notices that, and does the work.
+5. With gevent, a handler runs in whichever greenlet the signal interrupts. If that one can't wait for a node, a new one
+   does the work.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from contextlib import suppress
 from threading import get_ident
 
 from replidict.runtime.fork_hooks import in_forked_child
-from replidict.runtime.threads import start_program_thread
+from replidict.runtime.threads import in_own_thread, start_program_thread
 
 _SA_RESETHAND = 0x80000000
 _SIGACTION = struct.Struct("P128sIP")  # handler, mask, flags and restorer
@@ -99,11 +101,15 @@ def _make_one_shot() -> None:
 
 
 def _handle(number: int, frame: object) -> None:
+    work = _work
     if _is_installed():
         signal.signal(number, signal.SIG_DFL)
-        _work_and_die()
+        work = _work_and_die
+    hub = sys.modules.get("gevent.hub")
+    if hub is not None and (in_own_thread() or isinstance(hub.getcurrent(), hub.Hub)):  # rule 5
+        start_program_thread(work, "SIGTERM", daemon=True)
     else:
-        _work()
+        work()
 
 
 def _work() -> None:

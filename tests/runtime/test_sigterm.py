@@ -47,3 +47,19 @@ def test_a_program_ends_as_it_would_have(program, output):
     source = f"{BEGINNING}{program}\nsignal.raise_signal(signal.SIGTERM)"
     ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=60, check=False)
     assert (ended.stdout, ended.returncode) == (output, 0 if "exit" in output else -signal.SIGTERM), ended.stderr
+
+
+@pytest.mark.parametrize(
+    "interrupted", ["signal.setitimer(signal.ITIMER_REAL, 0.05)", "OwnThread(kill, 'own').start()"]
+)
+def test_the_work_can_wait_under_gevent(interrupted):
+    """There, a handler runs in any greenlet. Neither the hub nor one of this package's can wait for a node."""
+    source = f"""from gevent import monkey; monkey.patch_all(){BEGINNING}
+from replidict.runtime.threads import OwnThread, in_own_thread
+def kill(*_): signal.raise_signal(signal.SIGTERM)
+signal.signal(signal.SIGALRM, kill)
+sigterm.before_kill(lambda: in_own_thread() or (time.sleep(0.01), work()))
+{interrupted}
+time.sleep(50)"""
+    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.stdout, ended.returncode) == ("work", -signal.SIGTERM), ended.stderr
