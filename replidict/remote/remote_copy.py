@@ -109,11 +109,10 @@ class RemoteCopy(DictCopy):
     def copy_timeout(self, seconds: float) -> ReplidictError:
         if not self.link.accepted:
             return self.link.unreachable(seconds)
-        if self.link.leader is None and not self.is_receiving_state:
-            return super().copy_timeout(seconds)  # the node withholds its own copy
         return ReadTimeout(
-            f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s: use a longer "
-            "timeout, or check whether the node is overloaded or still catching up"
+            f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s. If the node is "
+            "only busy, use a longer timeout. If it was killed or lost power, no leader told it yet whether its copy "
+            f"is as new as what it showed before: check {self.needed}"
         )
 
     @property

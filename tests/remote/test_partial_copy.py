@@ -511,6 +511,4 @@ def test_many_prefixes_are_found_with_one_search(node, connect, monkeypatch):
 
 
 def test_a_node_that_is_slow_to_send_the_copy_is_not_said_to_have_crashed(connect):
-    copy = copy_of(connect("flags/"))
-    wait_until(lambda: copy.link.leader is not None, "the node has reported")
-    assert "its copy has not arrived within 3 s" in str(copy.copy_timeout(3))
+    assert "has not arrived within 3 s. If the node is only busy" in str(copy_of(connect("flags/")).copy_timeout(3))
