@@ -121,11 +121,11 @@ def measure(settings: Settings) -> Measured:
         cluster.at("leader").call("fill")
         for part in (used, idle, crowded):
             yield from part(settings, cluster)
-    with settings.cluster(pinned=True) as cluster:
+    with settings.cluster(pinned=True, options={"durability": "process"}) as cluster:  # a slow sync would hide a stall
         half = settings.pick(500_000, 5000)
         yield from connecting(cluster.followers()[0], "connect to a small dict")
         load(cluster, OTHERS, half)
-        yield from connecting(cluster.followers()[1], "connect to a large dict")  # it has not sorted its keys
+        yield from connecting(cluster.followers()[1], "connect to a large dict")  # its first client
         load(cluster, OTHERS + half, half)
         yield from scanning(cluster)
     yield Note("idle: CPU us is the time that the client's process uses, for each write of another key")
@@ -139,5 +139,4 @@ BENCHMARK = Benchmark(
     measure,
     compare=("read us", "p50 us", "CPU us", "connect ms", "MiB"),
     against=(FULL, "etcd"),
-    by_default=False,
 )

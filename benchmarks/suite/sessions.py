@@ -80,14 +80,17 @@ def site(settings: Settings, name: str, django: dict[str, Any], store: Program, 
         subprocess.run([*python, "benchmarks.django_site", str(sessions)], cwd=ROOT, check=True)
     command = [*python, "gunicorn", f"--workers={WORKERS}", f"--bind={address}", "benchmarks.django_site"]
     with running(command, address, root) as gunicorn:
+
+        def is_warm() -> bool:
+            found = load(address, "/read", sessions, settings.pick(2.0, 0.5))
+            return not found["errors"] and found["max ms"] < 500
+
+        wait_until(is_warm, "all workers have started, and have loaded their copies", 300)
         figures = {}
-        for page, seconds in (("warm up", 3.0), ("read", 3.0), ("write", 3.0)):
-            found = load(address, "/write" if page == "write" else "/read", sessions, settings.pick(seconds, 0.5))
-            while page == "warm up" and found["max ms"] > 500:  # some workers are still starting, or loading a copy
-                found = load(address, "/read", sessions, 1.0)
+        for page in ("read", "write"):
+            found = load(address, f"/{page}", sessions, settings.pick(3.0, 0.5))
             figures[f"{page} per s"] = found["per s"]
             yield from complaints(name, found)
-        del figures["warm up per s"]
         workers = [*map(int, Path(f"/proc/{gunicorn.pid}/task/{gunicorn.pid}/children").read_text().split())]
         figures |= {"workers MiB": mebibytes([gunicorn.pid, *workers]), "store MiB": mebibytes([store.pid])}
         yield Row(name, {}, figures | {"total MiB": figures["workers MiB"] + figures["store MiB"]})
@@ -131,5 +134,4 @@ BENCHMARK = Benchmark(
     measure,
     compare=("read per s", "write per s", "total MiB"),
     against=("Redis",),
-    by_default=False,
 )
