@@ -510,5 +510,5 @@ def test_many_prefixes_are_found_with_one_search(node, connect, monkeypatch):
     assert list(copy_of(d).machine.items) == [key for key in node if key.startswith(prefixes)]
 
 
-def test_a_node_that_is_slow_to_send_the_copy_is_not_said_to_have_crashed(connect):
+def test_the_timeout_of_an_accepted_process_says_that_the_node_may_be_busy(connect):
     assert "has not arrived within 3 s. If the node is only busy" in str(copy_of(connect("flags/")).copy_timeout(3))
