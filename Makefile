@@ -83,7 +83,7 @@ release: $(VENV)/.group-release
 $(READY): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) --upgrade pip
-	$(PIP) --group dev --editable '.[serve,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
+	$(PIP) --group dev --editable '.[serve,archive,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
 	touch $@
 
 $(VENV)/.group-%: $(READY)
