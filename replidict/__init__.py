@@ -15,6 +15,7 @@ from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event, Watch
 from replidict.autopilot_state import MemberChange
 from replidict.errors import (
+    AccessDenied,
     ClosedError,
     DecodingError,
     DiskFull,
@@ -40,6 +41,7 @@ from replidict.storage.backup import Backup
 from replidict.version import __version__
 
 __all__ = [
+    "AccessDenied",
     "Backup",
     "Change",
     "ClosedError",

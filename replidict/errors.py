@@ -27,6 +27,7 @@ from typing_extensions import override
 #     +-- EncodingError  (TypeError)        a key or value can't be stored exactly
 #     |   +-- DecodingError                 a stored value can't be decoded on this machine
 #     +-- SecurityError                     the configuration is unsafe, or authentication failed
+#         +-- AccessDenied (NotCommitted)   the token does not allow this, or is no longer valid
 #
 # Neither `NotCommitted` nor `OutcomeUnknown` is a subclass of the other, so a program that catches one of them does not
 # catch the other by accident.
@@ -173,6 +174,14 @@ class SecurityError(ReplidictError):
     """The configuration would allow unauthenticated connections, or authentication failed.
 
     Use the same `secret=` on all nodes, or use `tls=`. The message says what is missing.
+    """
+
+
+class AccessDenied(SecurityError, NotCommitted):
+    """The program's token does not allow this call, or has been revoked or has expired. Nothing was changed.
+
+    The message names the token and the key. Trying again does not help: use a token that covers the key (see
+    `ReplicatedDict.create_token`).
     """
 
 
