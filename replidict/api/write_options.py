@@ -27,9 +27,11 @@ def modifiers_of(
         return Modifiers(fence=fence, keep_ttl=True)
     if ttl is None and lease is None and fence is None:
         return PLAIN
-    if lease is not None and not isinstance(lease, BaseLease):
-        missing = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
-        raise ValueError(f"lease={brief(lease)}: must be the result of lease(){missing}")
+    if lease is not None:
+        if not isinstance(lease, BaseLease):
+            missing = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
+            raise ValueError(f"lease={brief(lease)}: must be the result of lease(){missing}")
+        lease._leases.revoke_if_lost(lease._held)
     return Modifiers(None if ttl is None else milliseconds(ttl_of(ttl)), None if lease is None else lease.id, fence)
 
 
@@ -47,4 +49,5 @@ def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | 
         # All dicts without a network have the same cluster id.
         if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
             raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")
+    copy.leases.revoke_if_lost(fence._request.lease)
     return fence.name, fence.token

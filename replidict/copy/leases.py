@@ -8,7 +8,8 @@ Rules:
    renewal, but its clock may run a tenth faster than this machine's.
 3. A lease is lost when these nine tenths have passed, whether or not the cluster can be reached. It is also lost when
    an applied log entry ends it, or when the node stops. A lost lease stays lost, and is revoked if possible. The
-   node's thread marks leases as lost. A second thread does the same in case the disk stalls (`end_overdue`).
+   node's thread marks leases as lost. A second thread does the same in case the disk stalls (`end_overdue`), and so
+   does a caller that checks a lease or writes with it.
 4. A revocation is retried until it is applied. Nothing has to wait for it, because the lease expires anyway.
 5. No `threading.Lock` protects the leases, because a signal handler or a finalizer may interrupt the code that holds
    it, and would then wait for it forever. Instead, a lease ends when it is popped from the dict `_held`, which only
@@ -216,10 +217,22 @@ class HeldLeases:
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
-        if lease.why:
-            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {lease.why}")
-        if self._consensus.clock() >= lease.until:
-            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_why(lease, self._not_renewed(lease))}")
+        if self._expire_if_overdue(lease) or lease.why:
+            why = lease.why or _why(lease, self._not_renewed(lease))  # another thread is still marking it as lost
+            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
+
+    def revoke_if_lost(self, lease: HeldLease) -> None:
+        """Call this before a write that depends on a lease. If this process has lost the lease, the revocation is
+        queued ahead of that write, so the cluster refuses the write even if its own count has not run out yet."""
+        if self._expire_if_overdue(lease) or lease.expired:
+            self.end([lease.id])  # the thread that has noticed the loss may not have come this far
+
+    def _expire_if_overdue(self, lease: HeldLease) -> bool:
+        """Mark a lease as lost if it has just run out. Returns whether it has."""
+        if lease.why or not lease.granted or self._consensus.clock() < lease.until:
+            return False
+        self.expire(lease, self._not_renewed(lease))
+        return True
 
     def _not_renewed(self, lease: HeldLease) -> str:
         """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
@@ -267,8 +280,7 @@ class HeldLeases:
     def end_overdue(self) -> None:
         """Revoke the leases that were not renewed in time."""
         for lease in paced(list(self._held.values())):
-            if lease.granted and self._consensus.clock() >= lease.until:
-                self.expire(lease, self._not_renewed(lease))
+            self._expire_if_overdue(lease)
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node

@@ -10,7 +10,7 @@ from replidict import LeaseLost, LockLost, LockTimeout, NotCommitted, OutcomeUnk
 from replidict.runtime import pauses
 from replidict.runtime.gil import HAS_GIL
 from replidict.testing import Cluster
-from tests.support.clusters import wait_until
+from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 
 needs_gil = pytest.mark.skipif(not HAS_GIL or sys.platform == "win32", reason="needs the GIL, and usleep")
@@ -135,6 +135,29 @@ def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
         with pytest.raises(LeaseLost, match="no renewal was acknowledged in time") as lost:
             lease.check()
         assert ("GIL" in str(lost.value)) == ("share=True" in str(lost.value)) == is_named
+
+
+@pytest.mark.parametrize("option", ["fence", "lease"])
+def test_a_write_is_refused_once_its_process_counts_the_lease_as_lost(d, option):
+    """A process gives up a lease before the cluster does. Right after a pause, its node has not revoked it yet."""
+    guard = d.lease(600) if option == "lease" else d.lock("nightly", ttl=600).__enter__()
+    with standing_still(d):
+        copy_of(d).leases.elapse(550)
+        write = d.submit("key", 1, **{option: guard})
+    with pytest.raises(LeaseLost):
+        write.result()
+    assert "key" not in d
+
+
+def test_a_lease_whose_check_has_failed_stays_lost(d):
+    """Also if a late renewal is acknowledged before the node has noticed the loss."""
+    lease, leases = d.lease(600), copy_of(d).leases
+    with standing_still(d):
+        leases.elapse(550)
+        for _ in range(2):
+            with pytest.raises(LeaseLost):
+                lease.check()
+            leases.on_renewed([lease.id], copy_of(d).engine.clock())
 
 
 def test_every_loss_is_logged(caplog):
