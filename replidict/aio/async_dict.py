@@ -50,7 +50,6 @@ from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
-from replidict.runtime import sigterm
 from replidict.status import LockInfo, Member, Status
 from replidict.storage.backup import Backup
 
@@ -969,7 +968,6 @@ class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
         opened: list[ReplicatedDict[Any, Any]] = []
         try:
             await in_thread(lambda: opened.append(self._make()), cancellable=True)
-            sigterm.install()  # the thread that has opened the dict can't do that
             a = opened[0].aio
             # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
             with suppress(ReplidictError):

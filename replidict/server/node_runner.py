@@ -35,7 +35,7 @@ from replidict.protocol.member_names import MOVING_LEVEL, without_id
 from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
-from replidict.runtime import sigterm, watchdog
+from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import boot_id
@@ -196,8 +196,6 @@ class NodeRunner(ThreadRunner):
         try:
             if not workers_will_be_forked():
                 self._start()
-                if settings.discover is not None:
-                    sigterm.before_kill(self._hand_over_before_kill)
         except BaseException:
             self.close()
             raise
@@ -208,7 +206,6 @@ class NodeRunner(ThreadRunner):
         if self._is_of_parent:  # with gevent, this thread continues in a forked child
             return
         super()._watch()
-        sigterm.check()
         self.node.stuck = self._watchdog.check(self._thread.turns, clock())
         if self._is_released:
             self.node.stuck = None
@@ -312,14 +309,6 @@ class NodeRunner(ThreadRunner):
         if not self._is_of_parent:
             self.node.engine.handover.decline()
             super().close(farewell=farewell)
-            sigterm.cancel(self._hand_over_before_kill)
-
-    def _hand_over_before_kill(self) -> None:
-        """A deploy stops programs with SIGTERM, and doesn't wait for a killed voter to be replaced. The leases are not
-        revoked, because the program's other threads keep running meanwhile."""
-        if self._can_wait():
-            self.node.engine.handover.decline()
-            self._hand_over()
 
     @override
     def _can_wait(self) -> bool:

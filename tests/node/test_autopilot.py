@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -113,32 +112,29 @@ def test_the_vote_has_moved_when_close_returns(tmp_path, share):
         assert {each.address: (each.voter, each.zone) for each in d.members()} == {old: (False, "a"), new: (True, None)}
 
 
-WITHOUT_HANDLER = """
-import asyncio, ctypes, sys
-from replidict import ReplicatedDict, aio
-arguments = dict(address=sys.argv[2], discover=sys.argv[2], voter_count=1, timeout=60)
-async def open_it(): return await aio.open(sys.argv[1], **arguments)
-opened = asyncio.run(open_it()) if sys.argv[3] == "asyncio" else ReplicatedDict(sys.argv[1], **arguments).aio
-opened.sync["k"] = 1
-if sys.argv[3] == "blocked in C":
-    ctypes.CDLL(None).system(b"read line")
+EXITS_ON_SIGTERM = """
+import signal, sys
+from replidict import ReplicatedDict
+d = ReplicatedDict(sys.argv[1], address=sys.argv[2], discover=sys.argv[2], voter_count=1, timeout=60)
+assert signal.signal(signal.SIGTERM, lambda *_: sys.exit()) is signal.SIG_DFL
+d["k"] = 1
 sys.stdin.read()
 """
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
-@pytest.mark.parametrize("kind", ["plain", "asyncio", *["blocked in C"] * (sys.platform == "linux")])
-def test_the_vote_moves_before_sigterm_kills_a_program(tmp_path, kind):
+def test_the_vote_moves_when_a_program_exits_on_sigterm(tmp_path):
+    """The signal is left to the program, and the one line from the guide is all that it needs."""
     old, new = free_addresses(2)
     with (
         subprocess.Popen(
-            [sys.executable, "-c", WITHOUT_HANDLER, tmp_path / "old", old, kind], stdin=subprocess.PIPE
+            [sys.executable, "-c", EXITS_ON_SIGTERM, tmp_path / "old", old], stdin=subprocess.PIPE
         ) as first,
         ReplicatedDict(tmp_path / "new", address=new, discover=old, voter_count=1, timeout=60) as d,
     ):
         wait_until(lambda: "k" in d and d.wait_ready(), "the new node is ready", 60)
         first.terminate()
-        assert first.wait(60) == -signal.SIGTERM
+        assert first.wait(60) == 0
         assert d.increment("k") == 2
 
 
