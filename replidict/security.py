@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 from replidict.errors import ReplidictError, SecurityError, brief
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import expand_home
+from replidict.token_keys import Token, parse_token
 
 if TYPE_CHECKING:
     import ssl
@@ -132,6 +133,8 @@ class Security:
     tls: TLS | None = None
     host: str = ""
     """The host of the node's address. Empty for a connected process, whose certificate may be for any name."""
+    token: Token | None = None
+    """The access token of a client or connected process. It takes the place of the secret."""
     server: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     certificate_ends: float | None = field(default=None, init=False)
@@ -214,19 +217,30 @@ class Security:
 
 
 def security_for(
-    address: str, tls: TLS | None, secret: str | bytes | None, insecure: bool, *, listen: str | None = None
+    address: str,
+    tls: TLS | None,
+    secret: str | bytes | None,
+    insecure: bool,
+    *,
+    listen: str | None = None,
+    token: str | None = None,
 ) -> Security:
-    """Return the `Security` of the node at `address`, which may listen at another address (`listen`).
+    """Return the `Security` of the node at `address`, which may listen at another address (`listen`), or that of its
+    client. Only a client can use a `token`.
 
     Create the secret with `secrets.token_hex(32)`: a secret that is easy to remember is easy to guess.
 
     Raises:
         SecurityError: The node would accept unauthenticated connections from other machines.
-        ValueError: Both `tls` and `secret` are given, or the secret is shorter than 8 bytes.
+        ValueError: More than one of `tls`, `secret` and `token` is given, or the secret or the token is invalid.
     """
     endpoints = [(address, split_address(address)[0])]
     if listen is not None:
         endpoints.append((listen, split_address(listen, to_listen=True)[0]))
+    if token is not None:
+        if tls is not None or secret is not None:
+            raise ValueError("a program with token= needs neither secret= nor tls=: give only one of them")
+        return Security("secret", token=parse_token(token))
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
     if tls is not None:

@@ -47,7 +47,7 @@ LAYERS = [
     ["security", "status"],
     ["runtime"],
     ["options"],
-    ["autopilot_state", "errors", "version"],
+    ["autopilot_state", "errors", "token_keys", "version"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other
 folders in its layer."""

@@ -272,6 +272,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         timeout: Seconds = 10.0,
         tls: TLS | None = None,
         secret: str | bytes | None = None,
+        token: str | None = None,
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
         copy: bool | str | Strings = True,
@@ -294,6 +295,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
             tls: This process's certificate, which may be for any name, and the cluster's CA.
             secret: The cluster's secret.
+            token: An access token from `create_token`, instead of `tls` or `secret`.
             insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
             codec: Encodes and decodes values, as for the constructor.
             copy: Which keys this process keeps in memory, as for the constructor.
@@ -319,7 +321,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_kinds(options, codec, tls, False)
         seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
-        security = credentials_of(members, tls, secret, insecure)
+        security = credentials_of(members, tls, secret, insecure, token)
         runner = ConnectedRunner(members, security, codec, options, seconds, prefixes_to_copy(copy))
         d = cls.__new__(cls)
         d._use(DictCore.owning(runner, codec, options, seconds))

@@ -97,11 +97,13 @@ def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
     return None if "" in prefixes else prefixes
 
 
-def credentials_of(addresses: list[str], tls: TLS | None, secret: str | bytes | None, insecure: bool) -> Security:
+def credentials_of(
+    addresses: list[str], tls: TLS | None, secret: str | bytes | None, insecure: bool, token: str | None = None
+) -> Security:
     """Return the security settings of a process that connects to these addresses."""
     _check_insecure(insecure)
-    if secret is not None:
-        return security_for(addresses[0], tls, secret, insecure)
+    if secret is not None or token is not None:
+        return security_for(addresses[0], tls, secret, insecure, token=token)
     if tls is not None:
         return Security("tls", tls=tls)
     exposed = [each for each in addresses if not is_loopback(split_address(each)[0])]

@@ -170,6 +170,11 @@ class Clients:
             else:
                 self._drop(victim.connection, "stalled", "the unsent answers to all clients take too much memory")
 
+    def token_of(self, number: int) -> str | None:
+        """Return the id of the token with which a client has authenticated, or None if it may do everything. Raises
+        `KeyError` if the client is gone."""
+        return self._clients[number].connection.session.token_id
+
     def waits(self, number: int, request_id: int) -> bool:
         """Whether this client is still waiting for an answer to this request. Can be called from any thread."""
         client = self._clients.get(number)

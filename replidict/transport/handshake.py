@@ -257,6 +257,8 @@ class WireSession:
         """Whether that client is a connected process (rule 8)."""
         self.proven = False
         """Whether the peer has authenticated as a node of this cluster."""
+        self.token_id: str | None = None
+        """The id of the token with which a client has authenticated. None for all other peers."""
         self.unwelcome: str | None = None
         """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None

@@ -34,6 +34,8 @@ class ProcessConnection:
         self._traffic, self._connection = traffic, connection
         self.remote = connection.remote
         """The host at the other end, for log messages."""
+        self.token_id = connection.session.token_id
+        """The id of the token with which the process has authenticated, or None if it may do everything."""
 
     def listen(self, on_message: Handler, on_activity: Callable[[], None]) -> None:
         """Set the callbacks, which are the same as those of a `UnixConnection`."""

@@ -197,6 +197,8 @@ class TcpTransport(Transport):
         )
         self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
         """Called when a connected process has authenticated. It must either serve or close the connection."""
+        self.verifier_of: Callable[[str], bytes | None] = lambda token_id: None
+        """Returns the verifier of the token with this id, or None if the token is unknown, revoked or expired."""
         self.due = self._wake = -inf
         self._destroyed = self._has_left = False
         self._cut = frozenset[str]()
