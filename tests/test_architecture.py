@@ -40,7 +40,7 @@ LAYERS = [
     ["server", "remote"],
     ["node", "operations"],
     ["copy"],
-    ["raft", "client"],
+    ["raft", "client", "archive"],
     ["storage", "transport"],
     ["machine"],
     ["protocol"],
@@ -56,15 +56,16 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
-    "command": {"api", "client", "protocol", "storage", "machine"},
+    "command": {"api", "archive", "client", "protocol", "storage", "machine"},
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "operations", "copy", "storage.backup", "machine"},
-    "api": {"aio", "sharing", "server", "remote", "operations", "copy", "storage", "machine", "protocol"},
+    "api": {"aio", "sharing", "server", "remote", "operations", "copy", "archive", "storage", "machine", "protocol"},
     "sharing": {"server", "remote", "storage", "transport", "machine", "protocol"},
     "remote": {"copy", "client", "storage", "transport", "machine", "protocol"},
     "operations": {"copy", "machine", "protocol"},
     "copy": {"storage.lost_files", "machine"},
     "raft": {"storage", "machine", "protocol"},
+    "archive": {"storage", "machine", "protocol"},
     "storage": {"machine", "protocol"},
     "machine": {"protocol"},
 }

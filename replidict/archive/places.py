@@ -1,0 +1,107 @@
+"""`ArchivePlace`: where the files of an archive are kept, and `Folder`, which keeps them on a file system."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Protocol
+
+from typing_extensions import override
+
+from replidict.storage.directory import private, remove, sync, sync_name
+
+UNFINISHED = ".part"
+"""How the name of a file ends while it is being written."""
+
+
+class ArchivePlace(Protocol):
+    """A set of files that never change. Names are relative, with `/` between folders. All methods may raise `OSError`.
+    `str(place)` names the place in messages."""
+
+    def names(self) -> list[str]:
+        """Return the names of all files, including those in subfolders. A place that doesn't exist has none."""
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a file."""
+
+    def local(self, name: str) -> AbstractContextManager[Path]:
+        """Return a context manager that provides a file on this machine's file system, for reading."""
+
+    def write(self, name: str, content: bytes | Path) -> None:
+        """Durably store these bytes, or a copy of this file. The name appears only once the file is complete."""
+
+    def remove(self, name: str) -> None:
+        """Remove a file, if it exists."""
+
+    def sub(self, name: str) -> ArchivePlace:
+        """Return the place that a subfolder is."""
+
+
+class Folder(ArchivePlace):
+    """A folder, which is created with the first file. Only its owner can read the files."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    @override
+    def __str__(self) -> str:
+        return str(self.path)
+
+    @override
+    def names(self) -> list[str]:
+        def refuse(error: OSError) -> None:
+            if not isinstance(error, FileNotFoundError):
+                raise error
+
+        found: list[str] = []
+        for folder, _, files in os.walk(self.path, onerror=refuse):
+            prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
+            found += (prefix + name for name in files)
+        return found
+
+    @override
+    def read(self, name: str) -> bytes:
+        return (self.path / name).read_bytes()
+
+    @override
+    def local(self, name: str) -> AbstractContextManager[Path]:
+        return nullcontext(self.path / name)
+
+    @override
+    def write(self, name: str, content: bytes | Path) -> None:
+        target = self.path / name
+        make_folder(target.parent)
+        temporary = target.with_name(f".{target.name}.{secrets.token_hex(4)}{UNFINISHED}")
+        try:
+            with open(temporary, "xb", opener=private) as file:
+                if isinstance(content, bytes):
+                    file.write(content)
+                else:
+                    with content.open("rb") as source:
+                        shutil.copyfileobj(source, file)
+            sync(temporary)
+            temporary.replace(target)
+        except BaseException:
+            remove(temporary)
+            raise
+        sync(target.parent)
+
+    @override
+    def remove(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
+
+    @override
+    def sub(self, name: str) -> Folder:
+        return Folder(self.path / name)
+
+
+def make_folder(path: Path) -> None:
+    """Durably create a folder and its parents, unless they exist. Raises `OSError`."""
+    if not path.is_dir():
+        if path.parent != path:
+            make_folder(path.parent)
+        path.mkdir(mode=0o700, exist_ok=True)
+        sync_name(path)

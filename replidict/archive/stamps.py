@@ -1,0 +1,52 @@
+"""Stamps: the leader's wall time, which it adds to the first write of each second. Only archives read them.
+
+A stamp is an extra element at the end of an encoded command, which decoders skip. So it costs no log entry, and the
+state machine never sees it.
+"""
+
+from __future__ import annotations
+
+import struct
+from math import floor
+from typing import NamedTuple
+
+import msgspec
+
+LEVEL = 5
+"""From this feature level on, every leader stamps its writes."""
+
+_FIELDS = struct.Struct("<dddq")
+_HEAD = bytes((0xC7, _FIELDS.size, 1))  # MessagePack's `ext 8`, with the type 1
+_SIZE = len(_HEAD) + _FIELDS.size
+_elements = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Stamp(NamedTuple):
+    """When an entry was appended. The entries up to the next stamp were appended in the same second. Times are in
+    seconds since the epoch."""
+
+    time: float
+    previous: float
+    """When the write before this one was appended, or 0 if this leader doesn't know."""
+    unadjusted: float
+    """If the leader's clock was set back since the last stamp, the time that it would show otherwise. Else 0."""
+    cluster_ms: int
+    """The cluster's clock, to which the deadlines of keys refer."""
+
+    @property
+    def until(self) -> int:
+        """A time by which all entries up to the next stamp had been appended, by either setting of the clock."""
+        return floor(max(self.time, self.unadjusted)) + 1
+
+
+def stamped(command: bytes, stamp: Stamp) -> bytes:
+    """Return a command with a stamp. Its first byte has the number of its elements."""
+    return b"".join((bytes((command[0] + 1,)), memoryview(command)[1:], _HEAD, _FIELDS.pack(*stamp)))
+
+
+def stamp_of(command: bytes) -> Stamp | None:
+    """Return the stamp of a command, or None if it has none."""
+    # A value can end like a stamp, so the last element must be the stamp as a whole.
+    if command[-_SIZE : -_FIELDS.size] != _HEAD or len(_elements(command)[-1]) != _SIZE:
+        return None
+    return Stamp(*_FIELDS.unpack(command[-_FIELDS.size :]))
