@@ -25,7 +25,7 @@ from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.storage.directory import RESERVE, private, spare_reserve, sync
 from replidict.transport.framing import WireError, frame
-from replidict.transport.handshake import CREDENTIALS, OPENED, NodeIdentity, SessionState, WireSession
+from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.sockets import Target, connected, look_up, numeric, reason
 
 # -- connection -------------------------------------------------------------------------------------------------------
@@ -61,6 +61,10 @@ class Asks(Protocol[Result]):
 
 class UnreachableError(ReplidictError):
     """The node can't be reached, or the connection was lost before the node answered."""
+
+
+class _BehindError(UnreachableError):
+    """The node can't tell yet whether it accepts the client's token."""
 
 
 class Client:
@@ -116,13 +120,26 @@ class Client:
             now = clock()
             try:
                 # leave time for the other addresses if this one does not answer
-                self._connect(target, now + (deadline - now) / (len(targets) - tried))
+                self._connect_patiently(target, now + (deadline - now) / (len(targets) - tried))
                 self._target = target
                 return
             except ReplidictError as error:
                 if isinstance(failed, UnreachableError):  # prefer the error of an address that answered
                     failed = error
         raise failed
+
+    def _connect_patiently(self, target: Target, deadline: float) -> None:
+        """Connect, and try again while the node may merely lag behind the creation of this client's token."""
+        behind: _BehindError | None = None
+        while True:
+            try:
+                return self._connect(target, deadline)
+            except _BehindError as error:  # the node has waited before it sent this, so no pause is needed
+                behind = error
+            except UnreachableError as error:
+                if behind is None or not isinstance(error.__cause__, TimeoutError):
+                    raise
+                raise behind from None
 
     def _connect(self, target: Target, deadline: float) -> None:
         with ExitStack() as if_it_fails:
@@ -136,7 +153,6 @@ class Client:
                 self._session = WireSession(
                     NodeIdentity("", "", ""),
                     self._security,
-                    b"",
                     called=self.address,
                     max_frame_bytes=MAX_FRAME_BYTES,
                     any_name=self._any_name,
@@ -148,7 +164,7 @@ class Client:
                     self._flush(deadline)
             except WireError as error:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-                raise (SecurityError if error.code in CREDENTIALS else ReplidictError)(text) from error
+                raise (_BehindError if error.code == "behind" else error_class(error))(text) from error
             except OSError as error:
                 late = isinstance(error, TimeoutError)
                 why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
@@ -160,6 +176,8 @@ class Client:
         hello = self._session.peer
         self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.level
         self.node_address = hello.address
+        if self._session.is_signed:
+            self._security.warn_of_plain_text(f"the node {hello.address}")
 
     def request(
         self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
@@ -237,7 +255,7 @@ class Client:
                 "was done: upgrade it, or ask a node with a newer release"
             )
         self._check_connected(request)
-        framed = self._session.encrypt(self._session.seal(frame(encode(request), self._session.tag_bytes)))
+        framed = self._session.encrypt(self._session.seal(frame(encode(request))))
         self.wrote = self.wrote or isinstance(request, msg.WriteRequest)
         try:
             self._socket.settimeout(request.timeout + GRACE)
@@ -519,7 +537,7 @@ def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float,
             try:
                 return connect(node)
             except SecurityError as error:
-                kind, why = SecurityError, error
+                kind, why = type(error), error
             except ReplidictError:
                 continue
         if clock() >= deadline:

@@ -129,6 +129,10 @@ class Options:
     """How long a member without a vote may be silent before the leader removes it, in seconds. It applies only to
     members that were started with `discover`. A member that comes back later is added again."""
 
+    require_encryption: bool = False
+    """Whether to refuse nodes and programs of release 0.4.0, whose `secret` signs the traffic but doesn't encrypt it.
+    Needs `secret`, `tls` or `token`."""
+
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 
         def __init__(
@@ -149,6 +153,7 @@ class Options:
             switch_interval: Seconds | None = ...,
             replace_after: Seconds = ...,
             forget_after: Seconds = ...,
+            require_encryption: bool = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

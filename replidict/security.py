@@ -15,8 +15,9 @@ What each mode provides:
 
 - `tls`: privacy, authentication and forward secrecy. Both sides have certificates, which must be signed by `ca` and
   match the node's address.
-- `secret`: authentication without privacy. Others can read the traffic, but can't send, change, replay or reorder
-  messages.
+- `secret`: the same, with a throwaway certificate that the proof of the secret covers. With a peer of release 0.4.0,
+  others can read the traffic, but can't send, change, replay or reorder messages. The holder of a token is in this
+  mode, whatever the mode of the nodes is.
 - `plain`: neither authentication nor privacy. Every user of this machine is trusted. With `insecure=True`, so is
   everyone who can reach the port.
 """
@@ -32,7 +33,7 @@ import re
 import socket
 import time
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -50,7 +51,11 @@ if TYPE_CHECKING:
 logger = Logger(__name__)
 
 Mode = Literal["plain", "secret", "tls"]
+Secret: TypeAlias = str | bytes | Sequence[str | bytes]
+"""A secret, or a list of the current one and others that a node also accepts."""
+
 SECRET_MIN_BYTES = 8
+PLAIN_TEXT_INTERVAL = 600.0  # seconds between two warnings about the same peer that doesn't encrypt
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
 
@@ -130,6 +135,10 @@ class Security:
     loopback_only: bool = False
     """Whether only loopback connections are allowed. True in plain mode without `insecure=True`."""
     secret: bytes = field(default=b"", repr=False)
+    other_secrets: tuple[bytes, ...] = field(default=(), repr=False)
+    """Further secrets that a node accepts from those who call it."""
+    require_encryption: bool = False
+    """Whether to refuse a peer whose release can't encrypt with a secret."""
     tls: TLS | None = None
     host: str = ""
     """The host of the node's address. Empty for a connected process, whose certificate may be for any name."""
@@ -140,12 +149,17 @@ class Security:
     certificate_ends: float | None = field(default=None, init=False)
     """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
     _silent_until: float = field(default=-inf, init=False, repr=False)
+    _warned_at: dict[str, float] = field(default_factory=dict, init=False, repr=False)
     _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
     _read: _Versions = field(default=None, init=False, repr=False)
     _seen: _Versions = field(default=None, init=False, repr=False)
     _problem: str = field(default="", init=False, repr=False)
 
     def __post_init__(self) -> None:
+        if self.require_encryption and self.mode == "plain":
+            raise SecurityError("require_encryption=True needs secret= or tls=: give one of them")
+        if self.mode == "secret":
+            self.client = tls_context(server=False)
         self.read_certificates()
 
     def read_certificates(self) -> None:
@@ -193,6 +207,18 @@ class Security:
             self.tls.cert if self.tls is not None else "it",
         )  # fmt: skip
 
+    def warn_of_plain_text(self, peer: str) -> None:
+        """Log that the traffic with a peer is not encrypted, unless that was logged recently."""
+        now = time.monotonic()
+        if now >= self._warned_at.get(peer, -inf) + PLAIN_TEXT_INTERVAL:
+            recent = {each: at for each, at in self._warned_at.items() if now < at + PLAIN_TEXT_INTERVAL}
+            self._warned_at = recent | {peer: now}  # replaced, not changed, because other threads may be reading it
+            logger.warning(
+                "the traffic with %s is signed, but not encrypted, because it runs replidict 0.4.0: upgrade it, or "
+                "refuse it with Options(require_encryption=True)",
+                peer,
+            )
+
     @property
     def names(self) -> tuple[str, ...]:
         """Names that the nodes' certificates may have instead of the host in the node's address."""
@@ -209,21 +235,45 @@ class Security:
             return b""
         if (known := self._keys.get(cluster_id)) is not None:
             return known
-        salt = hashlib.sha256(b"replidict secret 1\0" + cluster_id.encode()).digest()
-        key = hashlib.scrypt(self.secret, salt=salt, n=2**14, r=8, p=1, dklen=32)
+        key = _stretched(self.secret, cluster_id)
         if len(self._keys) < KEYS_MAX:
             self._keys[cluster_id] = key
         return key
+
+    def shared_keys(self, cluster_id: str) -> list[bytes]:
+        """Return the result of `stretch`, followed by the keys of the other secrets, which are not cached."""
+        return [self.stretch(cluster_id), *(_stretched(secret, cluster_id) for secret in self.other_secrets)]
+
+
+def _stretched(secret: bytes, cluster_id: str) -> bytes:
+    salt = hashlib.sha256(b"replidict secret 1\0" + cluster_id.encode()).digest()
+    return hashlib.scrypt(secret, salt=salt, n=2**14, r=8, p=1, dklen=32)
+
+
+def secrets_of(secret: Secret | None) -> list[bytes]:
+    """Return the secrets in the argument `secret=`, the current one first. Raises `ValueError` if it is invalid."""
+    if secret is None:
+        return []
+    given = secret if isinstance(secret, list | tuple) else [secret]
+    raw = [each.encode() if isinstance(each, str) else each for each in given]
+    valid = [each for each in raw if isinstance(each, bytes) and len(each) >= SECRET_MIN_BYTES]
+    if not raw or len(valid) < len(raw):
+        raise ValueError(
+            f"secret= must be a str or bytes of at least {SECRET_MIN_BYTES} bytes, or a list of such secrets: make one "
+            "with secrets.token_hex(32)"
+        )
+    return list(dict.fromkeys(valid))
 
 
 def security_for(
     address: str,
     tls: TLS | None,
-    secret: str | bytes | None,
+    secret: Secret | None,
     insecure: bool,
     *,
     listen: str | None = None,
     token: str | None = None,
+    require_encryption: bool = False,
 ) -> Security:
     """Return the `Security` of the node at `address`, which may listen at another address (`listen`), or that of its
     client. Only a client can use a `token`.
@@ -246,18 +296,13 @@ def security_for(
     if tls is not None:
         return Security("tls", tls=tls, host=endpoints[0][1])
     if secret is not None:
-        raw = secret.encode() if isinstance(secret, str) else secret
-        if not isinstance(raw, bytes) or len(raw) < SECRET_MIN_BYTES:
-            raise ValueError(
-                f"secret= must be a str or bytes of at least {SECRET_MIN_BYTES} bytes: make one with "
-                "secrets.token_hex(32)"
-            )
-        if (problem := byte_order_mark_in(raw)) is not None:
+        current, *others = secrets_of(secret)
+        if (problem := byte_order_mark_in(secret)) is not None:
             logger.warning("%s", problem)
-        return Security("secret", secret=raw)
+        return Security("secret", secret=current, other_secrets=tuple(others), require_encryption=require_encryption)
     exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
     if exposed is None:
-        return Security("plain", loopback_only=not insecure)
+        return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
     if not insecure:
         raise SecurityError(
             f"{exposed} is not on loopback, and anyone who reaches it could read and write this dict: give every node "
@@ -265,17 +310,18 @@ def security_for(
             "itself lets no one else in. On the command line that is --secret-file, or --cert, --cert-key and --ca, or "
             "--insecure"
         )
+    security = Security("plain", require_encryption=require_encryption)
     logger.warning("%s listens with insecure=True: anyone who reaches it can read and write this dict", exposed)
-    return Security("plain")
+    return security
 
 
-def byte_order_mark_in(secret: str | bytes) -> str | None:
+def byte_order_mark_in(secret: Secret) -> str | None:
     """Return an explanation if a secret begins with a byte order mark, which some editors add to a file.
 
     The mark is not removed, because the other nodes of a running cluster may have read the same file.
     """
-    raw = secret.encode() if isinstance(secret, str) else secret
-    if not raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    marks = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
+    if (raw := next((each for each in secrets_of(secret) if each.startswith(marks)), None)) is None:
         return None
     encoding = "UTF-8" if raw.startswith(codecs.BOM_UTF8) else "UTF-16"
     return (
@@ -415,10 +461,25 @@ def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         return None
 
 
+def tls_context(server: bool) -> ssl.SSLContext:
+    """Create a context for TLS 1.3 that has no certificate, and doesn't check the peer's."""
+    import ssl  # only processes that encrypt pay for loading it
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # No session tickets: when a session is resumed, the peer's certificate is not checked again, and may have expired.
+    context.options |= ssl.OP_NO_TICKET
+    if server:
+        context.num_tickets = 0
+    return context
+
+
 def _context(tls: TLS, server: bool) -> ssl.SSLContext:
     """Create a context for TLS 1.3 that requires a certificate from the peer. It does not check the names in the
     certificate; `certificate_is_for` does."""
-    import ssl  # only nodes with TLS pay for loading it
+    import ssl
 
     for name in ("cert", "key", "ca"):
         path = getattr(tls, name)
@@ -426,15 +487,9 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
             open(path, "rb").close()
         except (OSError, TypeError) as error:
             raise SecurityError(f"TLS({name}={path!r}): can't read it: {error}") from error
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
+    context = tls_context(server)
     context.verify_mode = ssl.CERT_REQUIRED
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # `ca` may be an intermediate authority
-    # No session tickets: when a session is resumed, the peer's certificate is not checked again, and may have expired.
-    context.options |= ssl.OP_NO_TICKET
-    if server:
-        context.num_tickets = 0
     try:
         context.load_verify_locations(cafile=tls.ca)
     except ssl.SSLError as error:

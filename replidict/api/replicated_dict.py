@@ -68,7 +68,7 @@ from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
 from replidict.runtime.paths import expand_home
-from replidict.security import TLS, Strings, member_of
+from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import LockInfo, Member, Status
@@ -130,7 +130,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         timeout: The default timeout of all calls, in seconds. With `join`, it also limits how long the constructor
             waits.
         tls: Certificates that protect the connections.
-        secret: A secret of at least 8 bytes that all nodes share. It authenticates the connections.
+        secret: A secret of at least 8 bytes that all nodes share. It authenticates and encrypts the connections. To
+            change it without downtime, give a list: the node uses the first secret, and accepts all of them.
         insecure: Whether the node may listen at a non-loopback address even if neither `tls` nor `secret` is given.
         codec: Encodes and decodes values, but not keys. It must be deterministic, and the same on every node.
         share: Whether to share one node among all processes on this machine that open the directory with `share=True`.
@@ -176,7 +177,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         leader_priority: int = 1,
         timeout: Seconds = 10.0,
         tls: TLS | None = None,
-        secret: str | bytes | None = None,
+        secret: Secret | None = None,
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
         share: bool = False,
@@ -190,6 +191,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         source = discover if callable(discover) else None
         member = member_to_join(join, address, founders, voter, listed is not None)
         seconds = seconds_of(timeout, "timeout")
+        secrets = secrets_of(secret)
         settings = NodeSettings(
             NO_NETWORK if address is None else member_of(address),
             listening_at(listen, address),
@@ -198,7 +200,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             voter,
             seconds,
             None if tls is None else asdict(tls),
-            secret.encode() if isinstance(secret, str) else secret,
+            secrets[0] if secrets else None,
             insecure,
             options,
             codec is not DEFAULT_CODEC,
@@ -208,6 +210,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             discover=listed,
             voter_count=voter_count_of(voter_count, listed is not None),
             zone=zone_of(zone),
+            other_secrets=secrets[1:],
         )
         open_here, prefixes = opener(settings, codec, source), prefixes_to_copy(copy)
         if share:
@@ -271,7 +274,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         *,
         timeout: Seconds = 10.0,
         tls: TLS | None = None,
-        secret: str | bytes | None = None,
+        secret: Secret | None = None,
         token: str | None = None,
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
@@ -294,7 +297,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 for several machines. They are tried in random order, so that processes spread over the members.
             timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
             tls: This process's certificate, which may be for any name, and the cluster's CA.
-            secret: The cluster's secret.
+            secret: The cluster's secret. Of a list, the first is used.
             token: An access token from `create_token`, instead of `tls` or `secret`.
             insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
             codec: Encodes and decodes values, as for the constructor.
@@ -308,6 +311,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         Raises:
             ValueError: An argument is invalid.
             SecurityError: The secret or the certificate is missing or wrong.
+            AccessDenied: The token is wrong, was revoked or has expired.
             ReplidictError: No node accepted this process within `timeout`. The message gives the reason for each
                 address.
 
@@ -321,7 +325,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_kinds(options, codec, tls, False)
         seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
-        security = credentials_of(members, tls, secret, insecure, token)
+        security = credentials_of(members, tls, secret, insecure, token, options.require_encryption)
         runner = ConnectedRunner(members, security, codec, options, seconds, prefixes_to_copy(copy))
         d = cls.__new__(cls)
         d._use(DictCore.owning(runner, codec, options, seconds))

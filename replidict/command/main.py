@@ -81,6 +81,7 @@ logger = logging.getLogger(__name__)
     help="Wait to forget a standby.",
 )  # fmt: skip
 @protected
+@click.option("--require-encryption", is_flag=True, help="Refuse nodes and programs that don't encrypt.")
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
 def serve(
     name: str | None,
@@ -101,6 +102,7 @@ def serve(
     replace_after: float,
     forget_after: float,
     protection: Protection,
+    require_encryption: bool,
     http_token_file: Path | None,
 ) -> None:
     """Run a node, and serve its dict over HTTP."""
@@ -135,7 +137,11 @@ def serve(
     except ModuleNotFoundError as error:
         raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
     options = Options(
-        heartbeat=heartbeat, election_timeout=election_timeout, replace_after=replace_after, forget_after=forget_after
+        heartbeat=heartbeat,
+        election_timeout=election_timeout,
+        replace_after=replace_after,
+        forget_after=forget_after,
+        require_encryption=require_encryption,
     )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count, "zone": zone})

@@ -6,7 +6,7 @@ import functools
 import io
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +21,7 @@ from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
-from replidict.security import TLS, byte_order_mark_in, is_loopback, member_of, security_for, split_address
+from replidict.security import TLS, Secret, byte_order_mark_in, is_loopback, member_of, security_for, split_address
 
 
 class _Path(click.Path):
@@ -38,6 +38,11 @@ class _Path(click.Path):
             self.fail(str(error), param, ctx)
         # A `Path` would turn `./-` into `-`, which means standard input.
         return super().convert(os.fspath(expanded) if "~" in str(value) else value, param, ctx)
+
+    @override
+    def split_envvar_value(self, rv: str) -> Sequence[str]:
+        """An environment variable may list several paths, as `PATH` does, unless it names an existing file."""
+        return [rv] if os.path.exists(rv) else super().split_envvar_value(rv)
 
 
 INPUT_FILE = _Path(exists=True, dir_okay=False, allow_dash=True)
@@ -66,14 +71,17 @@ class Protection(TypedDict):
     same names."""
 
     tls: TLS | None
-    secret: str | bytes | None
+    secret: Secret | None
     insecure: bool
 
 
 def protected(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options for credentials to a command. The command receives them as the argument `protection`."""
 
-    @click.option("--secret-file", type=PATH, envvar="REPLIDICT_SECRET_FILE", help="File with the cluster's secret.")
+    @click.option(
+        "--secret-file", "secret_files", type=PATH, multiple=True, envvar="REPLIDICT_SECRET_FILE",
+        help="File with the cluster's secret; repeatable.",
+    )  # fmt: skip
     @click.option("--cert", type=PATH, envvar="REPLIDICT_CERT", help="TLS certificate to present.")
     @click.option("--cert-key", type=PATH, envvar="REPLIDICT_CERT_KEY", help="Private key of that certificate.")
     @click.option("--ca", type=PATH, envvar="REPLIDICT_CA", help="CA certificate that all nodes trust.")
@@ -84,7 +92,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
     @click.option("--insecure", is_flag=True, help="Allow network traffic without credentials.")
     @functools.wraps(command)
     def wrapped(
-        secret_file: Path | None,
+        secret_files: tuple[Path, ...],
         cert: Path | None,
         cert_key: Path | None,
         ca: Path | None,
@@ -92,7 +100,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         insecure: bool,
         **rest: Any,
     ) -> None:
-        tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_file)
+        tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_files)
         try:
             command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
         except SecurityError as error:
@@ -103,14 +111,16 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
     return wrapped
 
 
-def _secret(file: Path | None) -> str | bytes | None:
-    """Return the secret from `file` or, if that is None, from the environment variable REPLIDICT_SECRET.
+def _secret(files: tuple[Path, ...]) -> Secret | None:
+    """Return the secrets from `files` or, if there are none, the one in the environment variable REPLIDICT_SECRET."""
+    if files:
+        return [_read_secret(file) for file in files]
+    value = os.environ.get("REPLIDICT_SECRET")
+    return None if value is None else os.fsencode(value)
 
-    The result is a str if it comes from a file that is valid UTF-8, and bytes otherwise.
-    """
-    if file is None:
-        value = os.environ.get("REPLIDICT_SECRET")
-        return None if value is None else os.fsencode(value)
+
+def _read_secret(file: Path) -> str | bytes:
+    """Return the secret in a file: a str if the file is valid UTF-8, and bytes otherwise."""
     try:
         given = file.read_bytes()
     except OSError as error:

@@ -128,6 +128,7 @@ _FLAGS = {
     "discover=": "--discover", "voter_count=": "--voter-count", "zone=": "--zone",
     "heartbeat=": "--heartbeat", "election_timeout=": "--election-timeout", "secret=": "--secret-file",
     "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
+    "require_encryption=True": "--require-encryption",
 }  # fmt: skip
 """Maps the Python arguments that appear in error messages to the equivalent command-line flags."""
 

@@ -47,8 +47,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     zone: str | None = None
     leader_priority: int | None = None
     connect: str | list[str] | None = None
-    secret: str | None = None
-    secret_file: str | None = None
+    secret: str | list[str] | None = None
+    secret_file: str | list[str] | None = None
     tls: _Certificates | None = None
     insecure: bool = False
     copy: bool | str | list[str] | None = None
@@ -110,7 +110,11 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         if unknown := self.options.keys() - {field.name for field in fields(Options)}:
             raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
         tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=_listed(self.tls.names))
-        secret = self.secret if self.secret_file is None else _read(self.secret_file, "secret_file")
+        secret: object = self.secret
+        if isinstance(self.secret_file, list):
+            secret = [_read(path, "secret_file") for path in self.secret_file]
+        elif self.secret_file is not None:
+            secret = _read(self.secret_file, "secret_file")
         options = msgspec.convert(self.options, Options, strict=False)
         return {"secret": secret, "tls": tls, "insecure": self.insecure, "options": options}
 

@@ -19,7 +19,7 @@ from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 from typing_extensions import override
 
 from replidict.copy.dict_copy import DictCopy
-from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError
+from replidict.errors import AccessDenied, ClosedError, RemovedError, ReplidictError, StorageError
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import on_long_work
@@ -153,7 +153,7 @@ class CopyThread(OwnThread):
                     self._step_until_stopped()
                 except FilesLostError as error:
                     self._copy.become_read_only(str(error))
-        except (StorageError, RemovedError) as error:
+        except (StorageError, RemovedError, AccessDenied) as error:
             failure = self._reason(error)
             logger.error("%s: this node has stopped: %s", consensus.address, failure)
             return failure
@@ -195,7 +195,7 @@ class CopyThread(OwnThread):
         if self._copy.has_new_calls():
             self._copy.gil.on_call(clock())
 
-    def _reason(self, error: StorageError | RemovedError) -> ReplidictError:
+    def _reason(self, error: ReplidictError) -> ReplidictError:
         """Return the root cause of the node's failure. An apparent disk error may have been caused by another process
         that uses the same files."""
         try:

@@ -22,6 +22,7 @@ from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seco
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.security import (
     TLS,
+    Secret,
     Security,
     Strings,
     checked_address,
@@ -98,12 +99,17 @@ def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
 
 
 def credentials_of(
-    addresses: list[str], tls: TLS | None, secret: str | bytes | None, insecure: bool, token: str | None = None
+    addresses: list[str],
+    tls: TLS | None,
+    secret: Secret | None,
+    insecure: bool,
+    token: str | None = None,
+    require_encryption: bool = False,
 ) -> Security:
     """Return the security settings of a process that connects to these addresses."""
     _check_insecure(insecure)
     if secret is not None or token is not None:
-        return security_for(addresses[0], tls, secret, insecure, token=token)
+        return security_for(addresses[0], tls, secret, insecure, token=token, require_encryption=require_encryption)
     if tls is not None:
         return Security("tls", tls=tls)
     exposed = [each for each in addresses if not is_loopback(split_address(each)[0])]
@@ -112,16 +118,21 @@ def credentials_of(
             f"{exposed[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True if its "
             "nodes have that"
         )
-    return Security("plain", loopback_only=not insecure)
+    return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
 
 
 def network_of(
-    address: str | None, listen: str | None, tls: TLS | None, secret: str | bytes | None, insecure: bool
+    address: str | None,
+    listen: str | None,
+    tls: TLS | None,
+    secret: Secret | None,
+    insecure: bool,
+    require_encryption: bool,
 ) -> Security | None:
     """Return the security settings of a node's network, or None for a node without an address."""
     _check_insecure(insecure)
     if address is not None:
-        return security_for(address, tls, secret, insecure, listen=listen)
+        return security_for(address, tls, secret, insecure, listen=listen, require_encryption=require_encryption)
     if tls is not None or secret is not None:
         raise ValueError("tls= and secret= protect the network: give address= and peers= as well, or leave them out")
     return None

@@ -44,6 +44,7 @@ class SecuritySettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tls: dict[str, Any] | None
     secret: bytes | None
     insecure: bool
+    other_secrets: list[bytes] = []
 
     def __repr__(self) -> str:
         return "SecuritySettings(...)"  # without the secret
@@ -51,7 +52,8 @@ class SecuritySettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def differences(self, other: SecuritySettings) -> list[str]:
         """Return the names of the arguments that differ."""
         # Compare them encoded, because a message turns a tuple into a list.
-        return [name for name in self.__struct_fields__ if encode(getattr(self, name)) != encode(getattr(other, name))]
+        names = [name for name in self.__struct_fields__ if encode(getattr(self, name)) != encode(getattr(other, name))]
+        return list(dict.fromkeys("secret" if name == "other_secrets" else name for name in names))
 
 
 class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -76,11 +78,13 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """None without `discover=`. Empty if that is a function, which the node process must ask a program to call."""
     voter_count: int = VOTER_COUNT
     zone: str | None = None
+    other_secrets: list[bytes] = []
+    """What follows `secret` if the argument is a list."""
 
     @property
     def security(self) -> SecuritySettings:
         """The settings that decide who can connect to the node."""
-        return SecuritySettings(self.listen, self.tls, self.secret, bool(self.insecure))
+        return SecuritySettings(self.listen, self.tls, self.secret, bool(self.insecure), self.other_secrets)
 
     def __repr__(self) -> str:
         return f"NodeSettings({self.address!r}, ...)"  # without the secret

@@ -28,7 +28,7 @@ from math import inf
 from pysyncobj.poller import Poller
 from typing_extensions import override
 
-from replidict.errors import ReplidictError, SecurityError, StorageError
+from replidict.errors import ReplidictError, StorageError
 from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
@@ -128,12 +128,12 @@ class NetworkLink(NodeLink):
     @property
     @override
     def has_wrong_credentials(self) -> bool:
-        return self.search.all_have_failed and self.search.was_denied
+        return self.search.all_have_failed and self.search.denial is not None
 
     @override
     def unreachable(self, seconds: float) -> ReplidictError:
-        if self.search.was_denied:
-            return SecurityError(f"no node has accepted this process: {self.search.reasons()}")
+        if (denial := self.search.denial) is not None:
+            return denial(f"no node has accepted this process: {self.search.reasons()}")
         return ReplidictError(f"no node has accepted this process within {seconds:g} s: check {self.needed}")
 
     @property

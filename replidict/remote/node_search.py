@@ -8,7 +8,8 @@ Rules:
 3. If a host doesn't answer promptly, the next is tried as well, and the first connection that opens is used.
 4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
    other hosts have failed, too. An address that was only learned from a node may mean something else on this machine,
-   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before.
+   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before. The same
+   goes for a node that refuses the process's token.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Protocol
 
-from replidict.errors import ReplidictError, SecurityError, StorageError
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, StorageError
 from replidict.transport.framing import FrameConnection
 
 NEXT_ATTEMPT_AFTER = 0.4  # how long an attempt to connect runs alone, in seconds
@@ -107,9 +108,9 @@ class NodeSearch:
         return next(((at, each) for at in trusted for each in self._failures(at) if isinstance(each, kind)), None)
 
     @property
-    def was_denied(self) -> bool:
-        """Whether an attempt has failed because of the secret or the certificates."""
-        return self._trusted_failure(SecurityError) is not None
+    def denial(self) -> type[SecurityError] | None:
+        """The class of the error if an attempt has failed because of the token, the secret or the certificates."""
+        return next((kind for kind in (AccessDenied, SecurityError) if self._trusted_failure(kind)), None)
 
     def reasons(self) -> str:
         """Return why each address has failed, for an error message."""
@@ -143,7 +144,8 @@ class NodeSearch:
 
     def step(self, now: float) -> tuple[Host, DialedConnection] | None:
         """Begin another attempt if one is due, and return a connection that has opened. The other attempts continue
-        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone (rule 4)."""
+        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone, and `AccessDenied` if
+        its token is (rule 4)."""
         self._resolve(now)
         ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
         if ready and now >= self._attempt_at and not self._awaits_names(now):
@@ -158,8 +160,11 @@ class NodeSearch:
                         raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
                 except ReplidictError as error:
                     self.fail(host, error, now)
-        if self.all_have_failed and (refusal := self._trusted_failure(StorageError)) is not None:
-            raise StorageError(f"the node {refusal[0]} refuses this process: {refusal[1]}")
+        if self.all_have_failed:
+            for kind in (StorageError, AccessDenied):
+                if (refusal := self._trusted_failure(kind)) is not None:
+                    why = str(refusal[1]).removeprefix("it refuses this process: ")
+                    raise kind(f"the node {refusal[0]} refuses this process: {why}")
         return None
 
     def _resolve(self, now: float) -> None:

@@ -42,7 +42,7 @@ from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcessState
-from replidict.server.connected_processes import ConnectedProcesses
+from replidict.server.connected_processes import CONNECTED_MAX, ConnectedProcesses
 from replidict.server.discover_source import Source
 from replidict.server.discovery import Discovery
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
@@ -175,6 +175,8 @@ class NodeRunner(ThreadRunner):
             if isinstance(transport, TcpTransport):
                 clients, transport.on_process = transport.clients, self._connected.add
                 self.node.on_enter = transport.enter
+                read_index, gate = self.node.engine.read_index, transport.token_gate
+                gate.fresh_as_of, gate.places = lambda: read_index.fresh_as_of, CONNECTED_MAX
                 self._request_handler = RequestHandler(
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )

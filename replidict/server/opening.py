@@ -41,7 +41,8 @@ def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]
     unless it joins a cluster). Raises `ValueError` or `SecurityError` if the settings are wrong."""
     address = None if settings.address == NO_NETWORK else settings.address
     tls = None if settings.tls is None else TLS(**settings.tls)
-    security = network_of(address, settings.listen, tls, settings.secret, settings.insecure)
+    secret = None if settings.secret is None else [settings.secret, *settings.other_secrets]
+    security = network_of(address, settings.listen, tls, secret, settings.insecure, settings.options.require_encryption)
     return security, joiner(settings.address, settings.join, settings.voter, security, settings.timeout)
 
 

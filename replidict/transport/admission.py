@@ -82,12 +82,11 @@ class Clients:
         queue: Callable[[SocketConnection, bytes], None],
         part: Callable[[SocketConnection, bytes], None],
         drop: Callable[[SocketConnection, str, str], None],
-        tag_bytes: int,
         max_frame_bytes: int,
     ) -> None:
         """`queue` sends a frame to a client. `part` sends a client a last message and then disconnects it. `drop`
         disconnects a client without a message. The last two arguments of `drop` are the reason's code and text."""
-        self._queue, self._part, self._drop, self._tag_bytes = queue, part, drop, tag_bytes
+        self._queue, self._part, self._drop = queue, part, drop
         self.room = BYTES_MAX + max_frame_bytes
         self.on_request: Callable[[int, Request], None] | None = None
         """Called with a client's number and its request."""
@@ -182,7 +181,7 @@ class Clients:
 
     def frame(self, answer: Answer) -> bytes:
         """Encode an answer, so that it can be passed to `answer`. Can be called from any thread."""
-        return frame(encode(answer), self._tag_bytes)
+        return frame(encode(answer))
 
     def deadline(self, number: int, now: float) -> tuple[float, str, str]:
         """Report a client's timed-out requests. Returns when to disconnect the client if nothing changes, and the

@@ -11,7 +11,6 @@ Rules:
 from __future__ import annotations
 
 import hashlib
-import hmac
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol
 
@@ -102,20 +101,14 @@ class FrameReader:
         self._buffer = bytearray()
 
 
-def frame(body: bytes, tag_bytes: int = 0) -> bytes:
-    """Return a frame: the length, followed by `body`. The length includes `tag_bytes` for the tag that
-    `WireSession.seal` appends."""
-    return (len(body) + tag_bytes).to_bytes(4, "big") + body
-
-
-def hkdf(key: bytes, salt: bytes, info: bytes) -> bytes:
-    """Derive a key of 32 bytes from `key` (RFC 5869 with SHA-256: extract, then expand)."""
-    extracted = hmac.digest(salt, key, "sha256")
-    return hmac.digest(extracted, info + b"\x01", "sha256")
+def frame(body: bytes) -> bytes:
+    """Return a frame: the length, followed by `body`."""
+    return len(body).to_bytes(4, "big") + body
 
 
 class Seal:
-    """Computes the tags for one direction of a session. A tag is the keyed BLAKE2b hash of a counter and the body."""
+    """Computes the tags for one direction of a session with release 0.4.0, whose secret doesn't encrypt. A tag is the
+    keyed BLAKE2b hash (RFC 7693) of a counter and the body."""
 
     def __init__(self, key: bytes) -> None:
         self._keyed = hashlib.blake2b(key=key, digest_size=TAG_BYTES)
@@ -131,41 +124,57 @@ class Seal:
 
 
 class TlsPipe:
-    """One end of a TLS 1.3 connection. It works in memory, without a socket."""
+    """One end of a TLS 1.3 connection. It works in memory, without a socket.
+
+    Each call of `SSLObject` releases the GIL, so there is only one for each record. `MemoryBIO` keeps the GIL.
+    """
 
     def __init__(self, context: ssl.SSLContext, server: bool) -> None:
         import ssl  # already loaded, because there is a context
 
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
+        self._advice = "" if context.verify_mode == ssl.CERT_NONE else ": check cert=, key= and ca="
         self.up = False
+        self.incomplete = False
+        """Whether the bytes received so far end in the middle of a record."""
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes. Returns no bytes during the TLS handshake."""
-        import ssl
-
-        self._in.write(data)
-        parts = []
+        received, parts = self._in, []
+        received.write(data)
+        self.incomplete = False
         try:
             if not self.up:
                 self._ssl.do_handshake()
                 self.up = True
-            while part := self._ssl.read(_RECORD):
+            while received.pending:  # OpenSSL takes one record at a time, and `read` returns all of it
+                if not (part := self._ssl.read(_RECORD)):
+                    raise WireError("tls", "the peer has ended TLS")
                 parts.append(part)
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLCertVerificationError as error:
+        except OSError as error:
+            self._raise_unless_incomplete(error)
+            self.incomplete = True
+        return b"".join(parts)
+
+    def _raise_unless_incomplete(self, error: OSError) -> None:
+        import ssl
+
+        if isinstance(error, ssl.SSLCertVerificationError):
             why = f"the peer's certificate is refused: {error.verify_message}: check its cert=, and ca= on both sides"
             raise WireError("certificate", why) from error
-        except ssl.SSLError as error:
-            raise WireError("tls", f"TLS failed: {error.reason or error}: check cert=, key= and ca=") from error
-        return b"".join(parts)
+        if not isinstance(error, ssl.SSLWantReadError):
+            raise WireError("tls", f"TLS failed: {getattr(error, 'reason', None) or error}{self._advice}") from error
 
     def encrypt(self, data: bytes | memoryview) -> bytes:
         """Encrypt `data`. The result also includes anything that TLS itself has to send."""
         if data:
             self._ssl.write(data)
         return self._out.read()
+
+    def peer_certificate(self) -> bytes:
+        """Return the certificate, in DER, whose key the other side has proved to have. It may be unverified."""
+        return self._ssl.getpeercert(binary_form=True) or b""
 
     def peer_is(self, host: str, names: tuple[str, ...]) -> bool:
         """Whether the other side's verified certificate is for `host` or one of `names`."""

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Annotated, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 
 import msgspec
 
-from replidict.errors import ReplidictError, printable
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, printable
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
 from replidict.security import Security, split_address
-from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame, hkdf
+from replidict.token_keys import is_holders_proof, nodes_proof
+from replidict.transport.certificate import Certificate
+from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame
+from replidict.transport.proofs import Side, sides_of, transcript_of
 from replidict.version import OLDEST, THIS, Release
+
+if TYPE_CHECKING:
+    import ssl
 
 # -- handshake messages -----------------------------------------------------------------------------------------------
 #
@@ -45,7 +50,7 @@ class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class Hello(Preamble, frozen=True, tag=1):
     """The first frame that each side sends, with its identity and a nonce. Release 0.1.0 does not send the fields after
-    `nonce`, releases before 0.4.0 send neither `process_id` nor `keeps_copy`, and 0.4.0 sends no `last_index`."""
+    `nonce`, releases before 0.4.0 send neither `process_id` nor `keeps_copy`, and 0.4.0 sends nothing after them."""
 
     mode: Literal["plain", "secret", "tls"]
     cluster_id: _Text
@@ -59,6 +64,10 @@ class Hello(Preamble, frozen=True, tag=1):
     keeps_copy: bool = False
     last_index: Number = NUMBER_MAX
     """The index of the last entry in the sender's log."""
+    encrypts: bool = False
+    """Whether the sender can start TLS after the `Hello` frames, for a secret or a token."""
+    token_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """The id of the token with which a client is going to authenticate."""
 
     @property
     def process(self) -> Process:
@@ -72,8 +81,8 @@ class Hello(Preamble, frozen=True, tag=1):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Says that the sender accepts the other side's `Hello`. In secret mode, `mac` proves that the sender knows the
-    secret."""
+    """Says that the sender accepts the other side's `Hello`. With a secret or a token, `mac` proves that the sender
+    knows it."""
 
     mac: _Bytes
 
@@ -106,41 +115,40 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # Rules:
 #
 # 1. During the handshake, frames are limited to 4 KiB. Afterwards, the limit is `FRAME_MAX` between nodes, and
-#    `max_frame_bytes` between a node and a client.
+#    `max_frame_bytes` between a node and a client, and from the holder of a token.
 # 2. The session yields no message before both sides have accepted each other. Invalid data raises `WireError`, and
 #    after that the session yields nothing more.
 # 3. The callbacks `admit` and `farewell` are called only for an authenticated peer.
-# 4. In secret mode, every body after the proofs ends in a tag. The tag authenticates the body and its position in the
-#    stream, with a key that is used only in this session and direction.
+# 4. With a secret or a token, everything after the `Hello` frames is encrypted. Only a peer with release 0.4.0 and the
+#    secret gets plain text. Then every body after the proofs ends in a tag, which authenticates the body and its
+#    position in the stream. The proofs cover both `Hello` frames, so nobody else can make a peer look like 0.4.0.
 # 5. The first two fields of `Hello` never change, so that any two versions can tell that they are incompatible.
 # 6. A client (see `client_messages`) connects without an address or a node id. It authenticates like a node, but its
 #    certificate may be for any name, it need not know the cluster id, and it can only send requests. An authenticated
-#    client can read, write and administer the dict.
+#    client can read, write and administer the dict, unless it has used a token. Only a client can use one, in any mode.
 # 7. If an authenticated node connects but is not a current member, this side sends it the list of members (`farewell`).
 #    This side then reads one message from that node, which may show that this side's own list of members is outdated.
 #    Any further messages are ignored.
 # 8. A client that keeps a copy of the dict is a *connected process*. It exchanges `copy_messages` instead of requests
 #    and answers. The session yields them undecoded, and they may be as large as those between nodes.
 #
-# This is the handshake. It is the same in all modes, except that the proofs are empty in plain mode and TLS mode:
+# This is the handshake with a secret or a token. Plain mode has no TLS, and in TLS mode it comes before the `Hello`
+# frames. In both, the proofs are empty.
 #
 #     initiator (connects)                             acceptor (listens)
 #     CALLING      Hello ----------------------------> AWAIT_HELLO  checks version, mode, cluster, address, name
 #     AWAIT_HELLO  checks the same <------------ Hello
+#     AWAIT_TLS    <-------- TLS handshake ----------> AWAIT_TLS    presents its throwaway certificate
 #                  Proof ----------------------------> AWAIT_PROOF  checks the proof, then admits it or sends farewell
 #     AWAIT_PROOF  checks the proof, admits <--- Proof
-#     OPEN         ping -----------------------------> AWAIT_PING   the first sealed frame
+#     OPEN         ping -----------------------------> AWAIT_PING
 #                  messages both ways                  OPEN
 #
 # Either side may answer with `Refused`, which contains the reason, and close the connection. The acceptor uses the
 # connection only after it has received the ping, which shows that the initiator has accepted the acceptor.
 #
-# The secret is never sent. Instead, `Security.stretch` derives a shared key from the secret and the cluster id. A
-# client uses the acceptor's cluster id. `transcript` is the SHA-256 hash of both `Hello` frames, each of which contains
-# a fresh nonce. From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives three keys for each
-# direction. One is for the proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused.mac`,
-# which is computed in the same way. The third is for the tags. A tag is the 16-byte BLAKE2b hash (RFC 7693) of a
-# counter and the body.
+# An initiator with several secrets proves the first. An acceptor takes any of its own, and answers with that one.
+# `proofs` says how they are computed.
 
 
 HANDSHAKE_MAX_BYTES = 4096
@@ -150,14 +158,21 @@ PING, CLOSE = b"\x00", b"\x01"
 
 _REFUSALS = frozenset(
     {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied", "early"}
-) | {"moved"}
+) | {"moved", "token", "behind", "share"}
 """The error codes that a session accepts in `Refused`."""
 
-CREDENTIALS = frozenset({"secret", "mode", "certificate", "name", "tls"})
+_CREDENTIALS = frozenset({"secret", "mode", "certificate", "name", "tls"})
 """The error codes that mean that a secret or certificate is missing or wrong."""
+
+_NO_TOKENS = "this node runs replidict 0.4.0 or earlier, which has no access tokens: upgrade all members"
 
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
+
+
+def error_class(error: WireError) -> type[ReplidictError]:
+    """Return the class of the error that a program gets for a failed handshake."""
+    return AccessDenied if error.code == "token" else SecurityError if error.code in _CREDENTIALS else ReplidictError
 
 
 @dataclass(frozen=True)
@@ -189,15 +204,16 @@ def new_process_id() -> str:
 
 
 class SessionState(Enum):
-    """The state of a session. The initiator stays in `CALLING` until `start` is called. With TLS, it stays there until
-    the TLS handshake is complete."""
+    """The state of a session. The initiator stays in `CALLING` until `start` is called. In TLS mode, it stays there
+    until the TLS handshake is complete."""
 
     CALLING = 0
     AWAIT_HELLO = 1
-    AWAIT_PROOF = 2
-    AWAIT_PING = 3
-    OPEN = 4
-    FAILED = 5
+    AWAIT_TLS = 2
+    AWAIT_PROOF = 3
+    AWAIT_PING = 4
+    OPEN = 5
+    FAILED = 6
 
 
 class Opened(Enum):
@@ -224,10 +240,11 @@ class WireSession:
 
     Args:
         me: This side's identity.
-        security: This side's secret or certificates.
-        key: The result of `Security.stretch`, or empty for a client that does not know the cluster id.
+        security: This side's secrets, token or certificates.
         called: The address to which this side has connected, or None if the other side opened the connection.
         max_frame_bytes: The maximum size of a frame between a node and a client, in bytes.
+        keys: A node's result of `Security.shared_keys`. A client derives its key when it learns the cluster id.
+        certificate: The throwaway certificate of a node with a secret.
         admit: Returns why the node that has sent this `Hello` is refused, as (code, text), or None if it is accepted.
         farewell: Returns the message for an authenticated node that is refused with the code "member", or None to send
             only the reason.
@@ -240,10 +257,11 @@ class WireSession:
         self,
         me: NodeIdentity,
         security: Security,
-        key: bytes,
         *,
         called: str | None,
         max_frame_bytes: int,
+        keys: Sequence[bytes] = (),
+        certificate: Certificate | None = None,
         admit: Callable[[Hello], tuple[str, str] | None] = lambda hello: None,
         farewell: Callable[[], Message | None] = lambda: None,
         any_name: bool = False,
@@ -259,40 +277,44 @@ class WireSession:
         """Whether the peer has authenticated as a node of this cluster."""
         self.token_id: str | None = None
         """The id of the token with which a client has authenticated. None for all other peers."""
+        self.names_token = False
+        """Set while the peer's `Hello` names a token. The owner must then call `answer_token` or `refusal`."""
         self.unwelcome: str | None = None
         """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None
         self.output: list[bytes] = []
-        self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
-        self._me, self._security, self._key, self._called = me, security, key, called
+        self.is_signed = False
+        """Whether the frames carry tags instead of being encrypted (rule 4)."""
+        self._me, self._security, self._called = me, security, called
+        self._keys, self._certificate = keys, certificate
+        self._verifier = b""  # that of the peer's token
         self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
         self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
-        who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
         hello = Hello(
-            MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index
-        )
+            MAGIC, VERSION, security.mode, me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES),
+            THIS.level, THIS.version, me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index,
+            encrypts=True, token_id="" if security.token is None else security.token.id,
+        )  # fmt: skip
         self._hello: bytes = encode(hello)
-        self._proofs = [b"", b""]  # this side's, and the one expected from the peer
-        self._refusal_macs = [b"", b""]  # likewise
-        self._seals: Sequence[Seal | None] = (None, None)  # this side's, and the peer's
+        self._peers_hello = self._transcript = b""
+        self._sides: tuple[Side, Side] | None = None  # this side, and what is expected from the peer
         self._send: Seal | None = None
         self._receive: Seal | None = None
         self.heard = False
         """Whether the peer has sent anything."""
         self.incomplete = False
         """Whether the bytes received so far end in the middle of a frame."""
-        context = security.server if called is None else security.client
-        self.tls = TlsPipe(context, server=called is None) if context is not None else None
-        """Encrypts and decrypts in TLS mode. None in the other modes."""
+        self.tls: TlsPipe | None = None
+        """Encrypts and decrypts, once TLS has begun."""
+        if security.mode == "tls" and called is not None:
+            self._begin_tls(security.client)
 
     def start(self) -> None:
         """Start the handshake. At this point, only the side that opened the connection sends anything."""
-        if self._called is not None and self.tls is not None:
-            self.tls.decrypt(b"")
-        elif self._called is not None:
+        if self._called is not None and self.tls is None:
             self._send_hello()
 
     def receive(self, data: bytes | memoryview) -> Iterable[Received | Opened]:
@@ -301,37 +323,65 @@ class WireSession:
 
         Raises only `WireError`, either during the call or while the caller iterates over the result.
         """
-        if self.state is SessionState.OPEN and self.tls is None and (body := self._reader.whole(data)) is not None:
-            try:
-                message = self._message(body)
-            except WireError:
-                self.state = SessionState.FAILED
-                raise
-            return () if message is None else (message,)
-        return self._receive_all(data)
-
-    def _receive_all(self, data: bytes | memoryview) -> Iterator[Received | Opened]:
-        if self.state is SessionState.FAILED or not data:
-            return
+        if self.state is not SessionState.OPEN:
+            return () if self.state is SessionState.FAILED or not data else self._receive_all(data, True)
         try:
-            if not self.heard:
-                self._sniff(data[0])
-            if self.tls is not None:
-                data = self.tls.decrypt(data)
-                if self.state is SessionState.CALLING and self.tls.up:
-                    if not self._any_name:
-                        self._check_name(self._called or "")
-                    self._send_hello()
-            for body in self._reader.cut(data):
+            if (tls := self.tls) is not None:
+                data = tls.decrypt(data)
+            if (body := self._reader.whole(data)) is None:
+                return self._receive_all(data, False)
+            message = self._message(body)
+        except WireError:
+            self.state = SessionState.FAILED
+            raise
+        self.incomplete = tls is not None and tls.incomplete
+        return () if message is None else (message,)
+
+    def _receive_all(self, data: bytes | memoryview, in_handshake: bool) -> Iterator[Received | Opened]:
+        try:
+            for body in self._reader.cut(self._decrypt_handshake(data) if in_handshake else data):
                 if self.state is not SessionState.OPEN:
                     if self._advance(body):
                         yield OPENED
                 elif (message := self._message(body)) is not None:
                     yield message
-            self.incomplete = self._reader.held > 0
+            self.incomplete = self._reader.held > 0 or (self.tls is not None and self.tls.incomplete)
         except WireError:
             self.state = SessionState.FAILED
             raise
+
+    def _decrypt_handshake(self, data: bytes | memoryview) -> bytes | memoryview:
+        """Begin TLS if the peer does, and go on with the handshake once TLS is up. Returns the plain text."""
+        if not self.heard:
+            self._sniff(data[0])
+        elif self.state is SessionState.AWAIT_TLS and self.tls is None and data[0] and not self._reader.held:
+            assert self._certificate is not None
+            self._begin_tls(self._certificate.context)  # a first byte of 0 begins the initiator's `Refused`
+        if self.tls is None:
+            return data
+        data = self.tls.decrypt(data)
+        if self.tls.up and self.state is SessionState.CALLING:
+            if not self._any_name:
+                self._check_name(self._called or "")
+            self._send_hello()
+        elif self.tls.up and self.state is SessionState.AWAIT_TLS:
+            if self._reader.held:  # these bytes would be taken for the beginning of the encrypted stream
+                raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
+            own = self._certificate if self._called is None else None
+            self._begin_proofs(self.tls.peer_certificate() if own is None else own.der)
+        return data
+
+    def _begin_tls(self, context: ssl.SSLContext | None) -> None:
+        assert context is not None
+        self.tls = TlsPipe(context, server=self._called is None)
+        if self._called is not None:
+            self.tls.decrypt(b"")
+
+    def answer_token(self, verifier: bytes, certificate: Certificate) -> None:
+        """Go on with the handshake of a peer that names the token with this verifier."""
+        self.names_token, self._verifier, self._certificate = False, verifier, certificate
+        self._send_hello()
+        self.state = SessionState.AWAIT_TLS
 
     @property
     def held(self) -> int:
@@ -349,11 +399,12 @@ class WireSession:
         return taken
 
     def seal(self, framed: bytes) -> bytes:
-        """Append the tag to a frame in secret mode. In the other modes, return the frame unchanged. The tags are
+        """Append the tag to a frame if the session `is_signed`, and otherwise return the frame unchanged. The tags are
         numbered, so the caller must send every sealed frame, in order."""
         if self._send is None:
             return framed
-        return framed + self._send.tag(memoryview(framed)[4:])
+        body = memoryview(framed)[4:]
+        return b"".join(((len(body) + TAG_BYTES).to_bytes(4, "big"), body, self._send.tag(body)))
 
     def encrypt(self, data: bytes | memoryview) -> bytes | memoryview:
         """Encrypt bytes for the network. The result also includes anything TLS itself has to send, so `data` may be
@@ -361,42 +412,43 @@ class WireSession:
         return data if self.tls is None else self.tls.encrypt(data)
 
     def _sniff(self, first: int) -> None:
-        """Detect from the first byte whether the peer uses TLS. Refuse the peer if only one of the two sides does."""
+        """Detect from the first byte whether the peer begins with TLS, as it must exactly if this side is in TLS mode.
+        The holder of a token never does."""
         self.heard = True
-        mine = self.tls is not None
         # The first byte is 0 in a handshake frame, and 20 to 23 in a TLS record.
-        if first == 0 or 20 <= first <= 23:
-            if mine == (first != 0):
-                return
-            if mine:
-                self.tls = None  # send the reason unencrypted, so that the peer can read it
-            self._refuse("mode", f"one side speaks TLS, and {self._me.address} is in mode {self._security.mode!r}: "
-                         "give nodes and clients the same tls= or secret=")  # fmt: skip
-        raise WireError("protocol", "the peer is not a replidict node: it speaks another protocol")
+        if first != 0 and not 20 <= first <= 23:
+            raise WireError("protocol", "the peer is not a replidict node: it speaks another protocol")
+        if self._security.mode == "tls" and self._called is None:
+            if first != 0:  # otherwise `_check_mode` decides
+                self._begin_tls(self._security.server)
+        elif (self.tls is not None) != (first != 0):
+            self.tls = None  # send the reason unencrypted, so that the peer can read it
+            self._refuse_for_tls()
+
+    def _refuse_for_tls(self) -> NoReturn:
+        self._refuse("mode", f"one side speaks TLS, and {self._me.address} is in mode {self._security.mode!r}: "
+                     "give nodes and clients the same tls= or secret=")  # fmt: skip
 
     def _advance(self, body: bytearray) -> bool:
         """Take one step of the handshake (see the diagram above). Returns True after the last one."""
         calling = self._called is not None
+        if self.state is SessionState.AWAIT_TLS or self.names_token:
+            self._read(body)
+            raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
         if self.state is SessionState.AWAIT_HELLO:
-            self._check_hello(self._read_hello(body))
-            self._derive(bytes(body))
-            if calling:
-                self._send_proof()
-            else:
-                self._send_hello()
-            self.state = SessionState.AWAIT_PROOF
+            self._on_hello(body)
             return False
         if self.state is SessionState.AWAIT_PROOF:
             proof = self._read(body)
             if calling:
-                self._send, self._receive = self._seals  # from here on, frames are tagged
+                self._begin_tags()
             self._check_proof(proof)
             if not calling:
                 self._send_proof()
-                self._send, self._receive = self._seals
+                self._begin_tags()
                 self.state = SessionState.AWAIT_PING
                 return False
-            self.output.append(self.seal(frame(PING, self.tag_bytes)))
+            self.output.append(self.seal(frame(PING)))
         else:
             if self._receive is not None:
                 self._verify(body)
@@ -405,17 +457,59 @@ class WireSession:
                 raise WireError("protocol", "the handshake did not end in a ping")
         if self.farewell is not None:
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
+        elif self.token_id is not None or (self.is_client and not self.keeps_copy):
+            self._reader.max_bytes = self._max_frame_bytes
         else:
-            self._reader.max_bytes = self._max_frame_bytes if self.is_client and not self.keeps_copy else FRAME_MAX
+            self._reader.max_bytes = FRAME_MAX
         self.state = SessionState.OPEN
         return True
+
+    def _on_hello(self, body: bytearray) -> None:
+        hello = self._read_hello(body)
+        self._check_hello(hello)
+        self._peers_hello = bytes(body)
+        if self._called is None:
+            if hello.token_id:
+                self.names_token = True
+                return
+            self._send_hello()
+        if self._security.mode == "secret" and hello.encrypts:
+            self.state = SessionState.AWAIT_TLS
+            if self._called is not None:
+                self._begin_tls(self._security.client)
+        else:
+            self._begin_proofs()
+
+    def _begin_proofs(self, *certificate: bytes) -> None:
+        """Compute the transcript, with the acceptor's throwaway certificate if there is one. The initiator then sends
+        its proof."""
+        assert self.peer is not None
+        self.state = SessionState.AWAIT_PROOF
+        if self._called is None:
+            self._transcript = transcript_of((self._peers_hello, self._hello, *certificate))
+            return
+        transcript, security = transcript_of((self._hello, self._peers_hello, *certificate)), self._security
+        if (token := security.token) is not None:
+            self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
+        elif security.mode == "secret":
+            key = self._keys[0] if self._keys else security.stretch(self.peer.cluster_id)
+            self._sides = sides_of(key, transcript, self.tls is not None)
+        else:
+            self._sides = Side(), Side()
+        self._send_proof()
+
+    def _begin_tags(self) -> None:
+        """From here on, frames are tagged, unless they are encrypted or there is no secret."""
+        if self._sides is not None and self._sides[0].tag_key:
+            self.is_signed, self._send, self._receive = True, Seal(self._sides[0].tag_key), Seal(self._sides[1].tag_key)
 
     def _send_hello(self) -> None:
         self.output.append(frame(self._hello))
         self.state = SessionState.AWAIT_HELLO
 
     def _send_proof(self) -> None:
-        self.output.append(frame(encode(Proof(self._proofs[0]))))
+        assert self._sides is not None
+        self.output.append(frame(encode(Proof(self._sides[0].proof))))
 
     def _read_hello(self, body: bytearray) -> Hello:
         try:
@@ -441,15 +535,17 @@ class WireSession:
             code = message.code if message.code in _REFUSALS else "refused"
             if isinstance(message, DuplicateRefused) and self._is_authentic(message):
                 code = "duplicate"
+            if code == "mode" and self._security.token is not None:  # later releases take a token in every mode
+                raise WireError(code, _NO_TOKENS)
             raise WireError(code, printable(message.text), by_peer=True)
         return message
 
     def _is_authentic(self, refusal: DuplicateRefused) -> bool:
         """Whether a refusal comes from a node of this cluster. With TLS, the peer's certificate has been checked by the
         time its `Hello` is accepted."""
-        if self.peer is None or self.is_client or (self._called is None and not self.proven):
+        if self._sides is None or self.is_client:
             return False
-        return hmac.compare_digest(refusal.mac, self._refusal_macs[1])
+        return hmac.compare_digest(refusal.mac, self._sides[1].refusal_mac)
 
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
@@ -457,9 +553,7 @@ class WireSession:
         if hello.level < OLDEST.level:
             self._refuse("version", f"{it} runs replidict {hello.release.version}, and {me.address or 'this client'} "
                          f"{THIS.version}, which talks to {OLDEST.version} and later: upgrade it")  # fmt: skip
-        if hello.mode != self._security.mode:
-            self._refuse("mode", f"{me.address or 'this client'} is in mode {self._security.mode!r} and {it} in mode "
-                         f"{hello.mode!r}: give nodes and clients the same tls= or secret=")  # fmt: skip
+        self._check_mode(hello, it)
         caller, cluster_id = (me, hello.cluster_id) if calling else (hello, me.cluster_id)
         self.is_client = not caller.address
         if not self.is_client and not me.cluster_id:
@@ -489,6 +583,26 @@ class WireSession:
             self._refuse("moved", f"another member has the address {it} now")
         self.peer = hello
 
+    def _check_mode(self, hello: Hello, it: str) -> None:
+        """Refuse a peer that protects the connection in another way than this side."""
+        security, me = self._security, self._me.address or "this client"
+        if security.token is not None:
+            if not hello.encrypts:
+                self._refuse("mode", _NO_TOKENS)
+        elif hello.token_id and self._called is None:
+            if hello.address or hello.node_id:
+                self._refuse("token", "a token is for programs: a member needs secret= or tls=")
+            if self.tls is not None or not hello.encrypts:
+                raise WireError("protocol", "the holder of a token must begin TLS after the hellos")
+        elif security.mode == "tls" and self.tls is None:
+            self._refuse_for_tls()
+        elif hello.mode != security.mode:
+            self._refuse("mode", f"{me} is in mode {security.mode!r} and {it} in mode {hello.mode!r}: give nodes and "
+                         "clients the same tls= or secret=")  # fmt: skip
+        elif security.mode == "secret" and security.require_encryption and not hello.encrypts:
+            self._refuse("mode", f"{me} has require_encryption=True, and {it} runs replidict {hello.release.version}, "
+                         "whose secret= doesn't encrypt: upgrade it")  # fmt: skip
+
     def _check_name(self, address: str) -> None:
         """Refuse the peer if `address` is invalid or doesn't match the peer's TLS certificate."""
         try:
@@ -506,8 +620,18 @@ class WireSession:
         """Authenticate the peer, and check whether it may connect."""
         if not isinstance(proof, Proof) or self.peer is None:
             raise WireError("protocol", "the peer sent something other than its proof")
-        if not hmac.compare_digest(proof.mac, self._proofs[1]):
+        if self._verifier:
+            if not is_holders_proof(proof.mac, self._verifier, self._transcript):
+                self._refuse("token", "the token is wrong, or something between the two sides intercepts TLS")
+            self._sides = Side(nodes_proof(self._verifier, self._transcript)), Side()
+            self.token_id = self.peer.token_id
+            return
+        expected = self._sides_of_acceptor() if self._sides is None else [self._sides]
+        self._sides = next((sides for sides in expected if hmac.compare_digest(proof.mac, sides[1].proof)), None)
+        if self._sides is None:
             one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
+            if self._security.token is not None:
+                self._refuse("secret", f"{other} can't prove that it belongs to the cluster of this token")
             self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
         if self.is_client:
             return
@@ -519,24 +643,11 @@ class WireSession:
             if self.farewell is None:
                 self._refuse(code, text)
 
-    def _derive(self, theirs: bytes) -> None:
-        """Derive all keys of this session from the shared key and both `Hello` frames (secret mode)."""
+    def _sides_of_acceptor(self) -> list[tuple[Side, Side]]:
+        """Return this side and the initiator's, for each secret that this side accepts."""
         if self._security.mode != "secret":
-            return
-        calling = self._called is not None
-        hellos = (self._hello, theirs) if calling else (theirs, self._hello)
-        key = self._key
-        if self.is_client and calling and not key and self.peer is not None:
-            key = self._security.stretch(self.peer.cluster_id)
-        transcript = hashlib.sha256(b"".join(frame(hello) for hello in hellos)).digest()
-        sides = (b"initiator", b"acceptor") if calling else (b"acceptor", b"initiator")
-        proofs, refusals, tags = (
-            [hkdf(key, transcript, b"replidict 1 " + side + use) for side in sides]
-            for use in (b" proof", b" refusal", b" tags")
-        )
-        self._proofs = [hmac.digest(key, transcript, "sha256") for key in proofs]
-        self._refusal_macs = [hmac.digest(key, transcript, "sha256") for key in refusals]
-        self._seals = [Seal(key) for key in tags]
+            return [(Side(), Side())]
+        return [sides_of(key, self._transcript, self.tls is not None)[::-1] for key in self._keys]
 
     def _verify(self, body: bytearray) -> None:
         """Check and remove the tag of a body."""
@@ -561,12 +672,15 @@ class WireSession:
             raise WireError("protocol", "an unknown control frame")
         return None
 
-    def _refuse(self, code: str, text: str) -> NoReturn:
-        """Send the peer the reason, and raise `WireError`."""
+    def refusal(self, code: str, text: str) -> WireError:
+        """End the session, and add the reason to the output for the peer. Returns the error."""
         text = printable(text)
-        room = self.tag_bytes if self._send is not None else 0
         refusal = Refused(code, text)
-        if code == "duplicate":
-            refusal = DuplicateRefused(code, text, self._refusal_macs[0])
-        self.output.append(self.seal(frame(encode(refusal), room)))
-        raise WireError(code, text)
+        if code == "duplicate" and self._sides is not None:
+            refusal = DuplicateRefused(code, text, self._sides[0].refusal_mac)
+        self.output.append(self.seal(frame(encode(refusal))))
+        self.state = SessionState.FAILED
+        return WireError(code, text)
+
+    def _refuse(self, code: str, text: str) -> NoReturn:
+        raise self.refusal(code, text)

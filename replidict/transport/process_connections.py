@@ -14,7 +14,7 @@ from replidict.options import FRAME_MAX
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.transport.framing import WireError, frame
-from replidict.transport.handshake import CREDENTIALS, NodeIdentity, SessionState, WireSession
+from replidict.transport.handshake import NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.sockets import SocketConnection, Target, Traffic, dial, look_up, numeric, reason
 from replidict.transport.unix import FULL_BYTES
 
@@ -59,7 +59,7 @@ class ProcessConnection:
     def send(self, body: bytes) -> None:
         """Send a frame now, or queue it."""
         if not self._connection.dead:
-            self._traffic.queue(self._connection, frame(body, self._connection.session.tag_bytes))
+            self._traffic.queue(self._connection, frame(body))
 
     def close(self) -> None:
         """Have the connection closed after the current poll."""
@@ -69,9 +69,9 @@ class ProcessConnection:
 class OutgoingConnection(ProcessConnection):
     """The end of the connected process, which exists before the handshake."""
 
-    def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler) -> None:
+    def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler, security: Security) -> None:
         super().__init__(traffic, connection)
-        self._on_message = on_message
+        self._on_message, self._security = on_message, security
 
     @property
     def received_at(self) -> float:
@@ -86,13 +86,14 @@ class OutgoingConnection(ProcessConnection):
             raise _handshake_error(error)
         if session.state is not SessionState.OPEN or session.peer is None:
             return False
+        if session.is_signed:
+            self._security.warn_of_plain_text(f"the node {session.peer.address}")
         self._connection.on_message = self._on_message
         return True
 
 
 def _handshake_error(error: WireError) -> ReplidictError:
-    kind = SecurityError if error.code in CREDENTIALS else ReplidictError
-    return kind(f"it refuses this process: {error.text}" if error.by_peer else error.text)
+    return error_class(error)(f"it refuses this process: {error.text}" if error.by_peer else error.text)
 
 
 class TcpDialer:
@@ -124,10 +125,10 @@ class TcpDialer:
         with suppress(SecurityError, OSError):  # the old certificates stay in use
             self._security.read_if_replaced()
         me = NodeIdentity("", "", "", keeps_copy=True)
-        session = WireSession(me, self._security, b"", called=address, max_frame_bytes=FRAME_MAX)
+        session = WireSession(me, self._security, called=address, max_frame_bytes=FRAME_MAX)
         connection = SocketConnection(sock, session, split_address(address)[0], address, deadline=inf)
         self._traffic.add(connection)
-        return OutgoingConnection(self._traffic, connection, on_message)
+        return OutgoingConnection(self._traffic, connection, on_message, self._security)
 
     def tick(self) -> None:
         """Close the sockets of connections that have failed or were closed."""

@@ -21,7 +21,7 @@ from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import listen_alone, socket_error, usable_host
 from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
-from replidict.transport.handshake import Opened, Received, WireSession
+from replidict.transport.handshake import Opened, Received, SessionState, WireSession
 
 # -- host lookup ------------------------------------------------------------------------------------------------------
 
@@ -122,9 +122,8 @@ class SocketConnection:
         self._frames: deque[bytes | memoryview] = deque()
         self.queued = 0
         """Bytes waiting to be sent."""
-        # The unsent remainder of the current chunk. It may already be encrypted, so it must be sent before anything
-        # else.
-        self._on_wire: bytes | memoryview = b""
+        self.on_wire: bytes | memoryview = b""
+        """The unsent remainder of the current chunk. It is already encrypted, and must be sent before anything else."""
 
     @property
     def full(self) -> bool:
@@ -134,7 +133,7 @@ class SocketConnection:
     @property
     def idle(self) -> bool:
         """Whether there is nothing left to send."""
-        return not self._frames and not self._on_wire
+        return not self._frames and not self.on_wire
 
     def queue(self, framed: bytes | memoryview) -> None:
         """Queue one sealed frame. `flush` sends it."""
@@ -146,18 +145,18 @@ class SocketConnection:
         Raises `OSError` if the connection is lost."""
         try:
             for _ in range(FLUSH_ROUNDS):
-                if not self._on_wire:
-                    self._on_wire = self._chunk() if self._frames else b""
+                if not self.on_wire:
+                    self.on_wire = self._chunk() if self._frames else b""
                     if self.session.tls is not None:
-                        self._on_wire = self.session.encrypt(self._on_wire)
-                    if not self._on_wire:
+                        self.on_wire = self.session.encrypt(self.on_wire)
+                    if not self.on_wire:
                         break
-                sent = nonblocking.send(self.sock, self._on_wire)
+                sent = nonblocking.send(self.sock, self.on_wire)
                 self.taken += sent
-                self._on_wire = b"" if sent == len(self._on_wire) else memoryview(self._on_wire)[sent:]
+                self.on_wire = b"" if sent == len(self.on_wire) else memoryview(self.on_wire)[sent:]
         except BlockingIOError:
             pass
-        self.wants_write = bool(self._frames or self._on_wire)
+        self.wants_write = bool(self._frames or self.on_wire)
 
     def _chunk(self) -> bytes | memoryview:
         """Take the data for one write from the queue. Small frames are joined, and large ones are sliced."""
@@ -385,23 +384,26 @@ class Traffic:
     def queue(self, connection: SocketConnection, framed: bytes) -> None:
         """Send as much of a frame as the operating system accepts now, and queue the rest."""
         session = connection.session
-        sealed = session.seal(framed) if session.tag_bytes else framed
+        sealed = session.seal(framed) if session.is_signed else framed
         connection.sent_at = self._clock()
         if connection.wants_write:
             connection.queue(sealed)
             return
-        sent = 0
-        if session.tls is None and len(sealed) <= CHUNK_BYTES:
-            try:
-                sent = nonblocking.send(connection.sock, sealed)
-            except BlockingIOError:
-                pass
-            except OSError as error:
-                self._lose(connection, error)
-                return
-            connection.taken += sent
-        if sent < len(sealed):
-            connection.queue(memoryview(sealed)[sent:] if sent else sealed)
+        if len(sealed) > CHUNK_BYTES:
+            connection.queue(sealed)
+            self._flush(connection)
+            return
+        data, sent = sealed if session.tls is None else session.tls.encrypt(sealed), 0
+        try:
+            sent = nonblocking.send(connection.sock, data)
+        except BlockingIOError:
+            pass
+        except OSError as error:
+            self._lose(connection, error)
+            return
+        connection.taken += sent
+        if sent < len(data):
+            connection.on_wire = memoryview(data)[sent:]
             self._flush(connection)
 
     def say(self, connection: SocketConnection) -> None:
@@ -489,7 +491,7 @@ class Traffic:
             self.say(connection)
             self.fail(connection, error.code, error.text, error.by_peer)
         else:
-            if connection.session.output or connection.session.tls is not None:
+            if connection.session.output or connection.session.state is not SessionState.OPEN:
                 self.say(connection)
             if connection.node is None or connection.session.incomplete:
                 self._moved(connection)

@@ -21,6 +21,7 @@ from replidict.protocol.peer_messages import MembersAre, Message, Process, encod
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
+from replidict.transport.certificate import make_certificate
 from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair
 from replidict.transport.framing import TAG_BYTES, frame
 from replidict.transport.handshake import (
@@ -37,6 +38,7 @@ from replidict.transport.handshake import (
 from replidict.transport.process_connections import PROCESS_SILENCE, ProcessConnection
 from replidict.transport.sockets import Listener, SocketConnection, Traffic
 from replidict.transport.timeouts import PING_INTERVAL, Timeouts
+from replidict.transport.token_gate import CHECK_INTERVAL, TokenGate
 from replidict.version import Release
 
 # -- tcp transport ----------------------------------------------------------------------------------------------------
@@ -179,8 +181,8 @@ class TcpTransport(Transport):
         self._engine: MemberInterface = sync_obj
         self._me, self._security, self._clock = identity, security, clock
         self._max_frame_bytes, self._timeouts = max_frame_bytes, timeouts
-        self._key = security.stretch(identity.cluster_id)
-        self._tag_bytes = TAG_BYTES if security.mode == "secret" else 0
+        self._keys = security.shared_keys(identity.cluster_id)
+        self._certificate = make_certificate() if security.mode == "secret" else None
         self._peers: dict[str, Pair] = {}
         self._traffic = Traffic(
             poller, clock, handshake_timeout=timeouts.handshake, on_event=self._on_event, moved=self._moved,
@@ -192,9 +194,8 @@ class TcpTransport(Transport):
         self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle, timeouts)
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
-        self.clients = Clients(
-            self._traffic.queue, self._send_and_close, self._traffic.fail, self._tag_bytes, max_frame_bytes
-        )
+        self.clients = Clients(self._traffic.queue, self._send_and_close, self._traffic.fail, max_frame_bytes)
+        self.token_gate = TokenGate(self._traffic, timeouts.handshake / 2, max_frame_bytes, self._certificate)
         self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
         """Called when a connected process has authenticated. It must either serve or close the connection."""
         self.verifier_of: Callable[[str], bytes | None] = lambda token_id: None
@@ -227,7 +228,7 @@ class TcpTransport(Transport):
 
     def enter(self, cluster_id: str) -> None:
         """Accept the nodes of this cluster, because this node has become a member. So far, it had no cluster."""
-        self._me, self._key = replace(self._me, cluster_id=cluster_id), self._security.stretch(cluster_id)
+        self._me, self._keys = replace(self._me, cluster_id=cluster_id), self._security.shared_keys(cluster_id)
 
     def leave(self) -> None:
         """Disconnect all nodes, and refuse them from now on. Clients are still served."""
@@ -240,7 +241,7 @@ class TcpTransport(Transport):
         peer = self._peers.get(node.id)
         if peer is not None and peer.live is not None:
             connection = peer.live  # if sending fails, `peer.live` becomes None
-            self._traffic.queue(connection, frame(CLOSE, self._tag_bytes))
+            self._traffic.queue(connection, frame(CLOSE))
             self._traffic.fail(connection, "dropped", "closed by this node")
 
     def cut(self, addresses: Iterable[str]) -> None:
@@ -261,9 +262,9 @@ class TcpTransport(Transport):
         if connection is None or (connection.wants_write and connection.full):
             return False
         if message is not self._encoded[0]:
-            self._encoded = message, frame(encode(message), self._tag_bytes)
+            self._encoded = message, frame(encode(message))
         framed = self._encoded[1]
-        if len(framed) + self._tag_bytes > FRAME_MAX + 4:
+        if len(framed) + TAG_BYTES > FRAME_MAX + 4:
             logger.error("%s: a message of %d bytes is too large to send", self._me.address, len(framed))
             return False
         self._traffic.queue(connection, framed)
@@ -293,6 +294,10 @@ class TcpTransport(Transport):
         if now >= self._wake and not self._destroyed:
             self._check_connections(now)
         self.due = self._wake
+        if self.token_gate.waiting:
+            for connection in list(self.token_gate.waiting):
+                self.token_gate.check(connection, now, self.verifier_of)
+            self.due = min(self.due, now + CHECK_INTERVAL)
         if self._dialing.probes:
             self.due = min(self.due, now + PROBE_INTERVAL)
 
@@ -356,6 +361,13 @@ class TcpTransport(Transport):
                 self._engine.on_partial_message(connection.node.id)
         elif connection.client is not None:
             self.clients.check_room(connection.client)
+        elif session.token_id is not None:
+            if session.incomplete:
+                self.token_gate.check_room(connection, session.token_id)
+        elif session.names_token:
+            if not connection.dead:
+                self.token_gate.check(connection, connection.heard_at, self.verifier_of)
+                self.due = min(self.due, connection.heard_at + CHECK_INTERVAL)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
             self._expect(connection, session.peer)
 
@@ -365,6 +377,18 @@ class TcpTransport(Transport):
         # The session has already sealed some frames of its own, so these must be queued before any others.
         self._traffic.say(connection)
         session, now = connection.session, self._clock()
+        assert session.peer is not None
+        if connection.dead:
+            return
+        if session.is_signed:
+            who = f"a program on {connection.remote}" if session.is_client else f"the node {session.peer.address}"
+            self._security.warn_of_plain_text(who)
+        if (token_id := session.token_id) is not None and (
+            self.verifier_of(token_id) is None
+            or (session.keeps_copy and not self.token_gate.add_process(connection, token_id))
+        ):  # this has changed during the handshake, and the program's next attempt is refused with the reason
+            self._traffic.fail(connection, "dropped", "its token is no longer accepted")
+            return
         if session.keeps_copy:
             self.on_process(ProcessConnection(self._traffic, connection))
             return
@@ -374,9 +398,8 @@ class TcpTransport(Transport):
         if session.farewell is not None:
             if not _is_forgotten(session):  # the leader adds such a node again, and logs that
                 self._complain(connection, "member", session.unwelcome or "")
-            self._send_and_close(connection, frame(encode(session.farewell), self._tag_bytes))
+            self._send_and_close(connection, frame(encode(session.farewell)))
             return
-        assert session.peer is not None
         peer, process = self._pair_of(session.peer), session.peer.process
         if peer is None or peer.node.id in self._cut:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
@@ -418,7 +441,7 @@ class TcpTransport(Transport):
         """Send a last message, and close the connection once the other side has read it. If the connection were closed
         immediately, while data from the other side is still unread, some systems would discard the message."""
         self._traffic.queue(connection, framed)
-        self._traffic.queue(connection, frame(CLOSE, self._tag_bytes))
+        self._traffic.queue(connection, frame(CLOSE))
         if not connection.dead:
             if connection.client is not None:
                 self._make_room()
@@ -447,6 +470,7 @@ class TcpTransport(Transport):
         """Handle a failed connection: log the reason, and schedule the next attempt to connect."""
         self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
+        self.token_gate.forget(connection)
         if code == "identity" and by_peer and connection.session.proven and connection.session.peer is not None:
             self._engine.on_identity_conflict(connection.session.peer.address)
         if code == "duplicate" and by_peer and connection.session.peer is not None:
@@ -512,7 +536,7 @@ class TcpTransport(Transport):
             return
         if awaited and not connection.wants_write:  # otherwise the queued data shows that this node is alive
             if now >= connection.sent_at + PING_INTERVAL:
-                self._traffic.queue(connection, frame(PING, self._tag_bytes))
+                self._traffic.queue(connection, frame(PING))
             due = min(due, connection.sent_at + PING_INTERVAL)
         self._wake = min(self._wake, due)
 
@@ -524,9 +548,10 @@ class TcpTransport(Transport):
         session = WireSession(
             replace(self._me, last_index=self._engine.last_index()),
             self._security,
-            self._key,
             called=called,
             max_frame_bytes=self._max_frame_bytes,
+            keys=self._keys,
+            certificate=self._certificate,
             admit=partial(self._admit, peer),
             farewell=self._engine.members_are,
             is_another=lambda hello: peer is not None and is_another(self._engine, peer.node.id, hello),

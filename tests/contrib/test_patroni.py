@@ -354,7 +354,7 @@ def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certi
         (MEMBER | {"peers": ["127.0.0.1:7001", "127.0.0.2:7001"]}, "has this machine as 127.0.0.1:7001"),
         (MEMBER | {"peers": ["127.0.0.1"]}, "peers"),
         (MEMBER | {"secret": "short"}, "secret"),
-        (MEMBER | {"secret": 123456789}, r"Expected `str \| null`, got `int` - at `\$.secret`"),
+        (MEMBER | {"secret": 123456789}, r"Expected `str \| array \| null`, got `int` - at `\$.secret`"),
         (MEMBER | {"secret": SECRET, "secret_file": "file"}, "not both"),
         (MEMBER | {"secret_file": "missing"}, "can't read missing"),
         (MEMBER | {"options": {"hartbeat": 1}}, "no setting hartbeat"),

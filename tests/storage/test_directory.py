@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from replidict import TLS, Options, ReplicatedDict, StorageError
-from replidict.command.options import _secret
+from replidict.command.options import _read_secret
 from replidict.raft import install_snapshot
 from replidict.security import security_for
 from replidict.storage import directory
@@ -149,7 +149,7 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
 def test_a_secret_file_is_bytes(tmp_path: Path, content: bytes, secret: str | bytes) -> None:
     """A secret file gives the same secret in every locale, and doesn't have to be text. Line ends are ignored."""
     (tmp_path / "secret").write_bytes(content)
-    read = _secret(tmp_path / "secret")
+    read = _read_secret(tmp_path / "secret")
     found, wanted = (security_for("10.0.0.1:7000", None, each, False).secret for each in (read, secret))
     assert found == wanted
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
+from functools import cache
 from typing import Any
+
+import msgspec
 
 from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import Message
 from replidict.security import Security
+from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import OPENED, Hello, NodeIdentity, WireSession
 from replidict.version import Release
@@ -16,6 +20,20 @@ from tests.support.wire import output_of
 
 HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
 MAX_FRAME = 1 << 20
+CERTIFICATE = make_certificate()
+
+_shared_keys = cache(Security.shared_keys)
+
+
+class _OldSession(WireSession):
+    """Behaves like release 0.4.0, which neither announces TLS nor understands the announcement."""
+
+    def start(self) -> None:
+        self._hello = msgspec.msgpack.encode(msgspec.msgpack.decode(self._hello)[:13])
+        super().start()
+
+    def _read_hello(self, body: bytearray) -> Hello:
+        return msgspec.structs.replace(super()._read_hello(body), encrypts=False, token_id="")
 
 
 class End:
@@ -32,8 +50,12 @@ class End:
         refusal: tuple[str, str] | None = None,
         farewell: Callable[[], Message | None] = lambda: None,
         meet: Callable[[str, Release], str | None] = lambda address, release: None,
+        old: bool = False,
+        verifier: bytes = b"",
     ) -> None:
-        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old."""
+        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old.
+        An `old` end has release 0.4.0. `verifier` is what it checks any token with."""
+        self._verifier = verifier
         self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
 
         def admit(hello: Hello) -> tuple[str, str] | None:
@@ -42,10 +64,10 @@ class End:
             return refusal if too_old is None else ("version", too_old)
 
         me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
-        key = security.stretch(cluster) if cluster else b""
-        self.session = WireSession(
-            me, security, key, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell
-        )
+        self.session = (_OldSession if old else WireSession)(
+            me, security, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell,
+            keys=_shared_keys(security, cluster) if cluster else (), certificate=CERTIFICATE,
+        )  # fmt: skip
         self.opened = 0
         self.heard: list[Any] = []
         self.error: WireError | None = None
@@ -59,7 +81,7 @@ class End:
         return out
 
     def say(self, message: Any) -> bytes:
-        framed = frame(peer_messages.encode(message), self.session.tag_bytes)
+        framed = frame(peer_messages.encode(message))
         out = bytes(self.session.encrypt(self.session.seal(framed)))
         self.sent += out
         return out
@@ -73,6 +95,8 @@ class End:
                 else:
                     assert self.opened and not self.error
                     self.heard.append(event)
+            if self.session.names_token and not self.error:
+                self.session.answer_token(self._verifier, CERTIFICATE)
         except WireError as error:
             assert self.error is None
             self.error = error

@@ -243,7 +243,7 @@ def session_for(net: Net, target: Host, address: str, mode: Mode) -> WireSession
     """Return the session of a caller that has just connected. Without an address, it is a client."""
     security = net.certificates.security(mode)
     me = NodeIdentity("c1", "raw", address) if address else NodeIdentity("", "", "")
-    session = WireSession(me, security, security.stretch("c1"), called=target.address, max_frame_bytes=MAX_FRAME)
+    session = WireSession(me, security, called=target.address, max_frame_bytes=MAX_FRAME)
     session.start()
     return session
 
@@ -268,7 +268,7 @@ class RawPeer:
         self.sock.send(self.session.encrypt(framed))
 
     def say(self, body: bytes) -> None:
-        self.write(self.session.seal(frame(body, self.session.tag_bytes)))
+        self.write(self.session.seal(frame(body)))
 
 
 def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:

@@ -26,17 +26,18 @@ def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
     assert duplicate.events == witness.events == []
 
 
-@pytest.mark.parametrize(("after_hello", "code"), [(False, "protocol"), (True, "refused")])
-def test_only_who_has_the_secret_can_stop_a_node(certificates, after_hello, code):
-    """A refusal without the right MAC only ends the connection, for the caller and for the called side."""
+@pytest.mark.parametrize(("old", "steps"), [(False, 0), (False, 1), (False, 2), (False, 3), (False, 4), (True, 2)])
+def test_only_who_has_the_secret_can_stop_a_node(certificates, old, steps):
+    """At each step of the handshake, a refusal without the right MAC only ends the connection."""
     security = certificates.security("secret")
-    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
-    if after_hello:
-        called.receive(caller.take())
-        caller.receive(called.take())
-    for end in (caller, called):
-        end.receive(frame(encode(DuplicateRefused("duplicate", "there are two", b""))))
-        assert end.code == code
+    ends = End(HIGH, security, called=LOW), End(LOW, security, old=old)
+    for step in range(steps):
+        ends[1 - step % 2].receive(ends[step % 2].take())
+    forged = frame(encode(DuplicateRefused("duplicate", "there are two", b"")))
+    for sender, end in (ends, ends[::-1]):
+        pipe = sender.session.tls
+        end.receive(sender.take() + pipe.encrypt(forged) if pipe is not None and pipe.up else forged)
+        assert end.code in ("protocol", "tls", "refused")
 
 
 def test_a_process_is_checked_again_when_its_handshake_ends(net):

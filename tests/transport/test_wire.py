@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from replidict.protocol import client_messages, peer_messages
 from replidict.protocol.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
 from replidict.security import TLS, Mode, Security, security_for
-from replidict.transport.framing import TAG_BYTES, FrameReader, WireError, frame, hkdf
+from replidict.transport.framing import TAG_BYTES, FrameReader, WireError, frame
 from replidict.transport.handshake import (
     CLOSE,
     PING,
@@ -32,6 +32,7 @@ from replidict.transport.handshake import (
     Refused,
     SessionState,
 )
+from replidict.transport.proofs import hkdf
 from replidict.version import THIS
 from tests.support.link import HIGH, LOW, End, chunks, link, refused
 from tests.support.wire import MODES, SECRET, Certificates
@@ -50,9 +51,9 @@ def never(*arguments: object) -> Any:
     raise AssertionError("this must not be called")
 
 
-def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
-    """Return a caller and a called end that have accepted each other."""
-    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
+def pair(security: Security, cut: random.Random | None = None, old: bool = False) -> tuple[End, End]:
+    """Return a caller and a called end that have accepted each other. An `old` caller has release 0.4.0."""
+    caller, called = End(HIGH, security, called=LOW, old=old), End(LOW, security)
     link(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
     return caller, called
@@ -192,7 +193,7 @@ def test_the_called_side_must_prove_itself_too(own: bool) -> None:
 
 def test_the_handshake_must_end_in_a_sealed_ping() -> None:
     """The called side opens only when it receives a sealed ping."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    caller, called = End(HIGH, WITH_SECRET, called=LOW, old=True), End(LOW, WITH_SECRET)
     called.receive(caller.take())
     caller.receive(called.take())
     called.receive(caller.take())
@@ -440,14 +441,14 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
         target.take()
         target.receive(bytes(recorded.sent))
         assert (target.opened, target.heard, target.admitted) == (0, [], [])
-        assert target.code == mode
+        assert target.code in ("protocol", "tls")
 
 
 @pytest.mark.parametrize("what", ["repeated", "left out", "swapped", "turned back", "untagged"])
-def test_frames_in_secret_mode(what: str) -> None:
-    """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not
-    delivered."""
-    caller, called = pair(WITH_SECRET)
+def test_signed_frames(what: str) -> None:
+    """With release 0.4.0, a frame that is repeated, left out, reordered, reflected or unsigned closes the connection,
+    and is not delivered."""
+    caller, called = pair(WITH_SECRET, old=True)
     first, second = caller.say(MESSAGES[0]), caller.say(MESSAGES[1])
     called.receive(first)
     bad = {
@@ -464,7 +465,7 @@ def test_frames_in_secret_mode(what: str) -> None:
 def test_a_deliberate_close_is_recognized() -> None:
     """A connection that the peer closes on purpose is distinguished from a lost one."""
     caller, called = pair(WITH_SECRET)
-    called.receive(caller.session.seal(frame(CLOSE, TAG_BYTES)))
+    called.receive(bytes(caller.session.encrypt(frame(CLOSE))))
     assert called.error is not None and (called.error.code, called.error.by_peer) == ("closed", True)
 
 

@@ -1,0 +1,58 @@
+"""How both sides of a connection prove that they have the secret, without sending it. `token_keys` does so for tokens.
+
+`Security.stretch` derives a shared key from the secret and the cluster id. A client uses the acceptor's cluster id.
+
+The *transcript* is the SHA-256 hash of both `Hello` frames and the acceptor's certificate. Each `Hello` contains a
+fresh nonce, so a proof is of no use in another connection. If somebody in between changes a `Hello`, or ends TLS with
+a certificate of their own, the two sides get different transcripts, and refuse each other's proofs. This is the channel
+binding `tls-server-end-point` (RFC 5929), as in SCRAM-SHA-256-PLUS.
+
+From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives three keys for each side. One is for the
+proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused.mac`, which is computed in the same
+way. The third is for the tags of a connection with release 0.4.0, which has no TLS and so no certificate.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from replidict.transport.framing import frame
+
+
+class Side(NamedTuple):
+    """What one side of a connection authenticates itself with. All of it is empty in plain mode and TLS mode."""
+
+    proof: bytes = b""
+    refusal_mac: bytes = b""
+    tag_key: bytes = b""
+
+
+def transcript_of(parts: Iterable[bytes]) -> bytes:
+    """Return the transcript of the initiator's `Hello`, the acceptor's, and the certificate if there is one."""
+    return hashlib.sha256(b"".join(map(frame, parts))).digest()
+
+
+def sides_of(key: bytes, transcript: bytes, encrypted: bool) -> tuple[Side, Side]:
+    """Return the initiator's side and the acceptor's."""
+    version = b"replidict 2 " if encrypted else b"replidict 1 "
+
+    def side(name: bytes) -> Side:
+        proof, refusal, tags = (
+            hkdf(key, transcript, version + name + use) for use in (b" proof", b" refusal", b" tags")
+        )
+        return Side(
+            hmac.digest(proof, transcript, "sha256"),
+            hmac.digest(refusal, transcript, "sha256"),
+            b"" if encrypted else tags,
+        )
+
+    return side(b"initiator"), side(b"acceptor")
+
+
+def hkdf(key: bytes, salt: bytes, info: bytes) -> bytes:
+    """Derive a key of 32 bytes from `key` (RFC 5869 with SHA-256: extract, then expand)."""
+    extracted = hmac.digest(salt, key, "sha256")
+    return hmac.digest(extracted, info + b"\x01", "sha256")

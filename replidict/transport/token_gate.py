@@ -1,0 +1,117 @@
+"""Decides whether a node goes on with the handshake of a token's holder, and limits what its processes can occupy.
+
+Rules:
+
+1. A node that doesn't know a token may merely lag behind the entry that created it. So it refuses the token only once
+   its copy includes everything that was committed when the `Hello` arrived. Until then, the handshake waits. If that
+   takes too long, the caller is told to try again.
+2. A node without a secret makes its certificate when it first needs one, in another thread. The handshake waits for
+   that, too.
+3. Tokens leave an eighth of the places for connected processes to programs that have the secret or a certificate. A
+   token gets another place only while it has fewer than remain. So it never takes more than half of what the other
+   tokens have left.
+4. The incomplete messages of one token's processes use at most `INCOMPLETE_BYTES` plus the largest frame.
+
+`admission` has the limits for clients that send requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from replidict.errors import SecurityError
+from replidict.runtime.threads import CallInThread
+from replidict.transport.certificate import Certificate, make_certificate
+from replidict.transport.sockets import SocketConnection, Traffic
+
+CHECK_INTERVAL = 0.005  # how often a waiting handshake is looked at, in seconds
+INCOMPLETE_BYTES = 64 * 1024 * 1024
+
+UNKNOWN = "the cluster doesn't know this token: it is wrong, was revoked or has expired. Ask for a new one"
+
+
+class TokenGate:
+    """The connections of the holders of tokens to one node."""
+
+    def __init__(
+        self, traffic: Traffic, patience: float, max_frame_bytes: int, certificate: Certificate | None
+    ) -> None:
+        """A handshake waits for at most `patience` seconds."""
+        self._traffic, self._patience, self._room = traffic, patience, INCOMPLETE_BYTES + max_frame_bytes
+        self._certificate = certificate
+        self._making: CallInThread[Certificate] | None = None
+        self.waiting: dict[SocketConnection, float] = {}
+        """The handshakes that wait, each with the time at which its `Hello` arrived."""
+        self._processes: dict[str, set[SocketConnection]] = {}  # by token id
+        self.fresh_as_of: Callable[[], float] = lambda: inf
+        """Returns the time up to which the node's copy includes everything that was committed."""
+        self.places = 1024
+        """How many connected processes the node serves at most."""
+
+    def check(self, connection: SocketConnection, now: float, verifier_of: Callable[[str], bytes | None]) -> None:
+        """Answer or refuse the `Hello` of a token's holder, or add its connection to `waiting`."""
+        session, since = connection.session, self.waiting.pop(connection, now)
+        assert session.peer is not None
+        token_id = session.peer.token_id
+        if (verifier := verifier_of(token_id)) is None:
+            if self.fresh_as_of() >= since:
+                self._refuse(connection, "token", UNKNOWN)
+                return
+            why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
+        elif session.keeps_copy and not self._has_place(token_id):
+            held = len(self._processes.get(token_id, ()))
+            why = f"this node has no room for more than {held} processes with this token: close some, or add a member"
+            self._refuse(connection, "share", why)
+            return
+        else:
+            try:
+                certificate = self._certificate or self._made()
+            except SecurityError as error:
+                self._refuse(connection, "refused", str(error))
+                return
+            if certificate is not None:
+                session.answer_token(verifier, certificate)
+                self._traffic.say(connection)
+                return
+            why = "this node is still making its certificate: try again"
+        if now >= since + self._patience:
+            self._refuse(connection, "behind", why)
+        else:
+            self.waiting[connection] = since
+
+    def _made(self) -> Certificate | None:
+        """Return the certificate, or None while it is being made (rule 2)."""
+        making = self._making = self._making or CallInThread(make_certificate, "replidict-certificate")
+        if making.done():
+            self._making = None
+            self._certificate = making.result()
+        return self._certificate
+
+    def _refuse(self, connection: SocketConnection, code: str, text: str) -> None:
+        error = connection.session.refusal(code, text)
+        self._traffic.say(connection)
+        self._traffic.fail(connection, error.code, error.text)
+
+    def _has_place(self, token_id: str) -> bool:
+        remaining = self.places - self.places // 8 - sum(map(len, self._processes.values()))
+        return len(self._processes.get(token_id, ())) < remaining
+
+    def add_process(self, connection: SocketConnection, token_id: str) -> bool:
+        """Count a process that has authenticated. Returns False if others have taken its place since its `Hello`."""
+        if has_place := self._has_place(token_id):
+            self._processes.setdefault(token_id, set()).add(connection)
+        return has_place
+
+    def check_room(self, connection: SocketConnection, token_id: str) -> None:
+        """Enforce rule 4 after a part of a message has arrived."""
+        if sum(each.session.held for each in self._processes.get(token_id, ())) > self._room:
+            self._traffic.fail(connection, "share", "the incomplete messages of its token take too much memory")
+
+    def forget(self, connection: SocketConnection) -> None:
+        """Remove a connection that has failed."""
+        self.waiting.pop(connection, None)
+        if (token_id := connection.session.token_id) is not None and token_id in self._processes:
+            self._processes[token_id].discard(connection)
+            if not self._processes[token_id]:
+                del self._processes[token_id]
