@@ -133,6 +133,14 @@ class Options:
     """Whether to refuse nodes and programs of release 0.4.0, whose `secret` signs the traffic but doesn't encrypt it.
     Needs `secret`, `tls` or `token`."""
 
+    archive_interval: float = 10.0
+    """With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most this much is
+    missing, plus the time of one upload."""
+
+    archive_retain: float = 7 * 86400.0
+    """With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never the newest
+    snapshot and its log."""
+
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 
         def __init__(
@@ -154,6 +162,8 @@ class Options:
             replace_after: Seconds = ...,
             forget_after: Seconds = ...,
             require_encryption: bool = ...,
+            archive_interval: Seconds = ...,
+            archive_retain: Seconds = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

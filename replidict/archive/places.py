@@ -21,6 +21,9 @@ class ArchivePlace(Protocol):
     """A set of files that never change. Names are relative, with `/` between folders. All methods may raise `OSError`.
     `str(place)` names the place in messages."""
 
+    def folders(self) -> list[str]:
+        """Return the names of the folders directly in this place."""
+
     def names(self) -> list[str]:
         """Return the names of all files, including those in subfolders. A place that doesn't exist has none."""
 
@@ -49,6 +52,13 @@ class Folder(ArchivePlace):
     @override
     def __str__(self) -> str:
         return str(self.path)
+
+    @override
+    def folders(self) -> list[str]:
+        try:
+            return [path.name for path in self.path.iterdir() if path.is_dir()]
+        except FileNotFoundError:
+            return []
 
     @override
     def names(self) -> list[str]:

@@ -1,0 +1,363 @@
+"""Brings a cluster's part of an archive up to date, and keeps it small.
+
+Rules:
+
+1. A listing says where to continue. Files hold only committed entries, so any member can continue, and two that upload
+   at once only write some entries twice.
+2. A cluster uploads to an archive that is empty, has a part of it, or belongs to a cluster that it was restored from.
+3. A cluster that was put back to old copies of its directories uses the same indexes again. So each name has a tag for
+   the term of the file's last entry (see `machine.term_ids`). If the cluster's log differs there, it begins a new part.
+4. A snapshot is uploaded if the log doesn't lead to the present, or has grown long, or the last snapshot is old.
+5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
+6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from math import inf
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from replidict.archive.files import Files, SegmentFile, encode_segment, listing, snapshot_name
+from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of, restore_advice
+from replidict.archive.places import UNFINISHED, ArchivePlace
+from replidict.errors import ClosedError, ReplidictError, StorageError
+from replidict.options import MiB, Options
+from replidict.protocol.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import clock
+from replidict.storage.snapshot import Snapshot
+
+logger = Logger(__name__)
+
+SEGMENT_BYTES = 4 * MiB  # a segment ends after about this many bytes of commands
+MERGE_AFTER = 60  # how many small segments are merged
+
+LONG_LOG_BYTES = 32 * MiB  # a log that is longer than both this and the dict is worth a snapshot
+ENTRY_BYTES = 200  # replaying an entry takes at least as long as loading this many bytes
+SNAPSHOT_EVERY = 86400.0  # in seconds, like the next two; a quarter of `archive_retain` applies if that is shorter
+TIDY_EVERY = 600.0
+READERS_GRACE = 120.0
+
+PATIENCE = 30.0  # after how many seconds a request counts as hanging, besides the time for its bytes
+SLOWEST = 256 * 1024  # in bytes per second
+
+UNKNOWN_TERM = "x"
+
+
+class NodeFacts(NamedTuple):
+    """Which cluster a node belongs to, and how far it has got."""
+
+    identity: str
+    """The cluster's random identity, or an empty string in its first moments."""
+    cluster_id: str
+    applied: int
+    revision: int
+
+
+class UploadOrigin(Protocol):
+    """The node whose data is uploaded. Methods may raise `ReplidictError` or `OSError`."""
+
+    def facts(self) -> NodeFacts:
+        """Return the present facts."""
+
+    def replays_from_start(self) -> bool:
+        """Whether the state follows from the log alone."""
+
+    def snapshot_bytes(self) -> int:
+        """Return roughly how large a snapshot would be."""
+
+    def term_id(self, index: int) -> str | None:
+        """Return the id of an applied entry's term, or None if it is forgotten."""
+
+    def catch_up(self) -> None:
+        """Wait until every entry that is committed by now has been applied."""
+
+    def entries_after(self, index: int) -> list[Entry] | None:
+        """Return some of the next applied entries, or None if the node no longer has them."""
+
+    def snapshot(self) -> AbstractContextManager[Snapshot]:
+        """Return a context manager that provides a backup of the present state."""
+
+
+class Uploader:
+    """One member's uploads. Only one thread at a time may call the methods that access the archive. They raise
+    `OSError` or `ReplidictError`, and can be repeated."""
+
+    def __init__(
+        self, archive: ArchivePlace, origin: UploadOrigin, options: Options, now: Callable[[], float] = time.time
+    ) -> None:
+        """`now` is the wall clock."""
+        self._archive, self._origin, self._options, self._now = archive, origin, options, now
+        self._part: ArchivePlace | None = None  # None until the archive was listed
+        self._files = Files([], [])
+        self._end = 0  # the last entry in the part
+        self._is_whole = False  # whether the state at `_end` can be restored
+        self._small: list[tuple[SegmentFile, int]] = []  # the segments to merge, with the sizes of their commands
+        self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
+        self._snapshot_not_before = -inf
+        self._later_part: Part | None = None
+        self._is_stopped = False
+        self.gap = 0
+        """The last entry of the latest gap in the part's log, or 0."""
+        self.needs_log_after = 0
+        """The entries after this index may still be uploaded."""
+        self.tidy_at = -inf
+        """When `tidy` should be called, by `clock`."""
+        self.overdue_at = inf
+        """When the present request to the archive counts as hanging, by `clock`."""
+
+    def __str__(self) -> str:
+        return str(self._archive)
+
+    def is_ready(self) -> bool:
+        """Whether the cluster has its identity, after which its part is named."""
+        return bool(self._origin.facts().identity)
+
+    def forget(self) -> None:
+        """List the archive again before the next upload, because another member may have changed it."""
+        self._part = None
+
+    def stop(self) -> None:
+        """Make no further request. Any thread may call this."""
+        self._is_stopped = True
+
+    @contextmanager
+    def _request(self, size: int = 0) -> Iterator[None]:
+        if self._is_stopped:
+            raise ClosedError("this node has stopped")
+        self.overdue_at = clock() + PATIENCE + size / SLOWEST
+        try:
+            yield
+        except BaseException:
+            self.forget()
+            raise
+        finally:
+            self.overdue_at = inf
+
+    def _every(self, seconds: float) -> float:
+        return min(seconds, self._options.archive_retain / 4)
+
+    # -- finding the part ---------------------------------------------------------------------------------------------
+
+    def _survey(self) -> list[str]:
+        """Find this cluster's part, and where it ends (rules 1 to 3). Returns the names of its files."""
+        self.forget()
+        with self._request():
+            parts = parts_of(self._archive)
+        facts = self._origin.facts()
+        identity, cluster_id = facts.identity[:ID_LENGTH], facts.cluster_id[:ID_LENGTH]
+        own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
+        if own is None and parts and not self._descends_from(*next(iter(parts.items()))):
+            raise StorageError(
+                f"it has the data of another cluster, and is left as it is. {restore_advice(self._archive)}"
+            )
+        if own is None or not self._continues(parts[own].files):
+            own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
+        elif own != (latest := max(parts)) != self._later_part:
+            self._later_part = latest
+            logger.error(
+                "%s: a restored cluster has uploaded to this archive, and readers get its part %s. If that was only a "
+                "trial, delete that folder. This cluster's part is %s", self, latest.name, own.name,
+            )  # fmt: skip
+        names, self._files = parts.get(own, PartContent([], Files([], [])))
+        self._end = _end_of(self._files)
+        base = self._files.snapshots[-1].index if self._files.snapshots else 0
+        self._is_whole = all(last <= base for _, last in _gaps(self._files)) and (
+            bool(self._end) or (not parts and self._origin.replays_from_start())
+        )
+        self._small = [each for each in self._small if each[0].last <= self._end]
+        self._part = self._archive.sub(own.name)
+        return names
+
+    def _descends_from(self, part: Part, content: PartContent) -> bool:
+        """Whether this cluster was restored from the one of that part. Each restore raises the revision above those of
+        all earlier clusters."""
+        first_revision = min((file.revision for file in content.files.snapshots), default=0)
+        facts = self._origin.facts()
+        return facts.identity.startswith(part.identity) and facts.revision >= first_revision
+
+    def _continues(self, files: Files) -> bool:
+        """Whether this node's log leads to the end of these files (rule 3)."""
+        end = _end_of(files)
+        if end > self._origin.facts().applied:
+            self._origin.catch_up()
+        names = [file.name for file in files.segments if file.last == end]
+        names += [file.name for file in files.snapshots if file.index == end]
+        if end <= self._origin.facts().applied and len({self._tag(end), *map(_tag_of, names)} - {UNKNOWN_TERM}) <= 1:
+            return True
+        logger.warning(
+            "%s has writes that this cluster lacks, probably because its directories were replaced with older copies. "
+            "Those stay in the archive, and the cluster begins a new part", self,
+        )  # fmt: skip
+        return False
+
+    def _tag(self, index: int) -> str:
+        term_id = self._origin.term_id(index)
+        return UNKNOWN_TERM if term_id is None else f"{zlib.crc32(term_id.encode()):08x}"
+
+    # -- uploading ----------------------------------------------------------------------------------------------------
+
+    def upload(self, until: int, *, in_a_hurry: bool = False) -> None:
+        """See to it that the archive has the state at this index, or a later one. If `in_a_hurry`, leave out the
+        snapshots and merges that only make the archive easier to read."""
+        if self._part is None:
+            self._survey()
+        before = self._end
+        if not (self._is_whole and self._append(until)):
+            self._upload_snapshot()
+        if self._end > before and not in_a_hurry:
+            self._merge()
+            self._renew_snapshot()
+        self.needs_log_after = self._small[0][0].first - 1 if self._small else self._end
+
+    def fill(self) -> None:
+        """Upload the entries that the part lacks before its end, as far as this node has them."""
+        self._survey()
+        self._fill_gaps()
+
+    def _fill_gaps(self) -> None:
+        for after, last in _gaps(self._files):
+            while after < last and (entries := self._read(after, last, SEGMENT_BYTES)):
+                after = self._write_segment(entries).last
+        self._note_gap()
+
+    def _note_gap(self) -> None:
+        self.gap = max((last for _, last in _gaps(self._files)), default=0)
+
+    def _append(self, until: int) -> bool:
+        """Upload the log up to this index. Returns False if this node no longer has it."""
+        while self._end < until:
+            if not (entries := self._read(self._end, until, SEGMENT_BYTES)):
+                return False
+            file, size = self._write_segment(entries), sum(len(entry.command) for entry in entries)
+            is_next = bool(self._small) and self._small[-1][0].last == self._end
+            self._small = [*(self._small if is_next else ()), (file, size)] if size < SEGMENT_BYTES / 2 else []
+            self._end, self._log_bytes = file.last, self._log_bytes + size
+        return True
+
+    def _read(self, after: int, last: int, limit: float) -> list[Entry]:
+        """Return the entries in this range that the node has, or their first `limit` bytes or so."""
+        entries: list[Entry] = []
+        while after < last and limit > 0 and (more := self._origin.entries_after(after)):
+            entries += (more := more[: last - after])
+            after, limit = more[-1].index, limit - sum(len(entry.command) for entry in more)
+        return entries
+
+    def _write_segment(self, entries: list[Entry]) -> SegmentFile:
+        name, content = encode_segment(entries, compress=True)
+        [file] = self._write(name, entries[-1].index, content, len(content)).segments
+        return file
+
+    def _write(self, name: str, index: int, content: bytes | Path, size: int) -> Files:
+        assert self._part is not None
+        name = name.replace(".", f"-{self._tag(index)}.")
+        with self._request(size):
+            self._part.write(name, content)
+        added = listing([name])
+        self._files.snapshots.extend(added.snapshots)
+        self._files.segments.extend(added.segments)
+        return added
+
+    def _merge(self) -> None:
+        """Rule 5."""
+        if len(self._small) >= MERGE_AFTER or sum(size for _, size in self._small) >= SEGMENT_BYTES:
+            if entries := self._read(self._small[0][0].first - 1, self._small[-1][0].last, inf):
+                self._write_segment(entries)
+            self._small = []
+
+    def _upload_snapshot(self) -> None:
+        with self._origin.snapshot() as made:
+            name = snapshot_name(made.index, made.revision, self._now())
+            if self._is_whole:
+                self._append(made.index)
+            self._write(name, made.index, made.path, made.size)
+        self._end, self._is_whole, self._log_bytes = made.index, True, 0
+        self._note_gap()
+
+    def _renew_snapshot(self) -> None:
+        """Upload a snapshot if the log is long or old (rule 4). The log is enough to restore from, so a node that can't
+        make one goes on."""
+        snapshots, segments = self._files
+        index = snapshots[-1].index if snapshots else 0
+        since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
+        length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
+        is_due = self._now() >= since + self._every(SNAPSHOT_EVERY)
+        is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
+        if is_due and index < self._end and clock() >= self._snapshot_not_before:
+            self._snapshot_not_before = clock() + self._every(TIDY_EVERY)
+            try:
+                self._upload_snapshot()
+                self._snapshot_not_before = -inf
+            except ReplidictError as error:
+                if not self._is_stopped:
+                    logger.warning("%s gets no new snapshot for now, so it can't be pruned: %s", self, error)
+
+    # -- pruning ------------------------------------------------------------------------------------------------------
+
+    def tidy(self) -> None:
+        """Replace what has disappeared from the part, and delete what it no longer needs. After half an
+        `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
+        interval = self._options.archive_interval
+        self.tidy_at = clock() + max(self._every(TIDY_EVERY), 1.0)
+        before, names = self._end, self._survey()
+        if not self._end or self._end < before or not self._is_whole:
+            self.upload(self._origin.facts().applied, in_a_hurry=True)
+        self._fill_gaps()
+        part, now = self._part, self._now()
+        assert part is not None
+        needless = [name for name in names if name.endswith(UNFINISHED)]
+        needless += _expired(self._files, now - self._options.archive_retain)
+        needless += _merged(self._files, now - self._every(READERS_GRACE))
+        deadline = clock() + max(interval / 2, 1.0)
+        for name in dict.fromkeys(needless):
+            with self._request():
+                part.remove(name)
+            if clock() >= deadline:
+                self.tidy_at = clock()
+                break
+
+
+def _tag_of(name: str) -> str:
+    return name.rpartition("-")[2].partition(".")[0]
+
+
+def _end_of(files: Files) -> int:
+    return max([0, *(file.index for file in files.snapshots), *(file.last for file in files.segments)])
+
+
+def _gaps(files: Files) -> list[tuple[int, int]]:
+    """Return the ranges that the log lacks after the oldest snapshot, each as the index before it and its last."""
+    gaps, reached = [], files.snapshots[0].index if files.snapshots else 0
+    if any(file.first == 1 for file in files.segments):
+        reached = 0
+    end = _end_of(files)
+    for first, last in [*sorted((file.first, file.last) for file in files.segments), (end + 1, end)]:
+        if first > reached + 1:
+            gaps.append((reached, first - 1))
+        reached = max(reached, last)
+    return gaps
+
+
+def _expired(files: Files, before: float) -> list[str]:
+    """Return the files that no state since the time `before` needs, oldest first (rule 6)."""
+    base = max((file.index for file in files.snapshots if file.time + 1 <= before), default=0)
+    found = [(file.index + 0.5, file.name) for file in files.snapshots if file.index < base]
+    return [
+        name for _, name in sorted(found + [(file.last, file.name) for file in files.segments if file.last <= base])
+    ]
+
+
+def _merged(files: Files, before: float) -> list[str]:
+    """Return the segments whose entries are all in another one, which ends before the time `before` (rule 5)."""
+    found, reached = [], 0
+    for file in sorted(files.segments, key=lambda file: (file.first, -file.last, file.name)):
+        if file.last <= reached:
+            found.append(file.name)
+        elif file.time <= before:
+            reached = file.last
+    return found

@@ -1,0 +1,253 @@
+"""What the uploader puts into an archive, with an archive in memory and a node that is only a list of entries."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from replidict import Options, ReplidictError, StorageError
+from replidict.archive import upload
+from replidict.archive.files import read_segment
+from replidict.archive.parts import parts_of
+from replidict.archive.stamps import Stamp, stamped
+from replidict.archive.upload import NodeFacts, Uploader
+from replidict.protocol.peer_messages import Entry
+
+HOUR = 3600
+
+
+class Memory:
+    """An archive that counts its requests, and can fail the one with a given number."""
+
+    def __init__(self, shared=None, prefix=""):
+        self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None)
+        self.files, self.requests, self._prefix = self.shared.files, self.shared.requests, prefix
+
+    def __str__(self):
+        return "memory"
+
+    def _request(self, kind):
+        self.requests[kind] += 1
+        if self.requests.total() == self.shared.fails_at:
+            raise OSError("unreachable")
+
+    def names(self):
+        self._request("list")
+        return [name.removeprefix(self._prefix) for name in self.files if name.startswith(self._prefix)]
+
+    def folders(self):
+        return list({name.partition("/")[0] for name in self.names()})
+
+    def read(self, name):
+        return self.files[self._prefix + name]
+
+    def write(self, name, content):
+        self._request("write")
+        self.files[self._prefix + name] = content
+        self._request("answer")
+
+    def remove(self, name):
+        self._request("remove")
+        self.files.pop(self._prefix + name, None)
+
+    def sub(self, name):
+        return Memory(self.shared, f"{name}/")
+
+
+class Node:
+    """A node that has the entries after `oldest`, and has applied all but the last `behind`."""
+
+    def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
+        self.identity, self.cluster_id, self.revision = identity, cluster_id, revision
+        self.log, self.terms = list(log), {}
+        self.oldest = self.behind = 0
+        self.time, self.has_room = 1.8e9, True
+
+    def write(self, count=1, seconds=10):
+        for _ in range(count):
+            command = stamped(msgspec.msgpack.encode([len(self.log)]), Stamp(self.time, 0, 0, 0))
+            self.log.append(Entry(len(self.log) + 1, 1, command))
+        self.time += seconds
+        return len(self.log)
+
+    def uploader(self, archive, **options):
+        return Uploader(archive, self, Options(**options), lambda: self.time)
+
+    def facts(self):
+        return NodeFacts(self.identity, self.cluster_id, len(self.log) - self.behind, self.revision)
+
+    def replays_from_start(self):
+        return not self.revision
+
+    def snapshot_bytes(self):
+        return 0
+
+    def term_id(self, index):
+        return self.terms.get(index, "")
+
+    def catch_up(self):
+        self.behind = 0
+
+    def entries_after(self, index):
+        return self.log[index : index + 7] if index >= self.oldest else None
+
+    @contextmanager
+    def snapshot(self):
+        if not self.has_room:
+            raise ReplidictError("the disk is full")
+        yield SimpleNamespace(index=len(self.log), revision=self.revision, path=b"snapshot", size=8)
+
+
+def restorable(archive, node):
+    """Return the indexes whose state can be rebuilt from the latest part. Its entries must be those of the node."""
+    archive.shared.fails_at = None
+    part, (_, files) = max(parts_of(archive).items())
+    entries = {entry.index: entry for file in files.segments for entry in read_segment(archive.sub(part.name), file)}
+    assert all(entry == node.log[index - 1] for index, entry in entries.items())
+    found = {0, *(file.index for file in files.snapshots)}
+    for index in sorted(entries):
+        if index - 1 in found:
+            found.add(index)
+    return sorted(found - {0})
+
+
+def between(first, last):
+    return list(range(first, last + 1))
+
+
+@pytest.fixture
+def archive():
+    return Memory()
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+def test_uploaders_continue_each_other_and_may_overlap(archive, node):
+    """Two members that both believe it is their turn leave a complete archive, and a third continues it."""
+    one, other = node.uploader(archive), node.uploader(archive)
+    for uploader in [one, other, other, one, other]:
+        uploader.upload(node.write(3))
+    before = archive.requests["write"]
+    node.uploader(archive).upload(node.write(20))
+    assert archive.requests["write"] == before + 1
+    assert restorable(archive, node) == between(1, 35)
+
+
+def test_any_request_may_fail():
+    """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
+    for fails_at in range(1, 100):
+        archive, node = Memory(), Node()
+        archive.shared.fails_at = fails_at
+        uploader, failures = node.uploader(archive, archive_retain=40), 0
+        for _ in range(14):
+            try:
+                uploader.upload(node.write(2))
+                uploader.tidy()
+            except OSError:
+                failures += 1
+        uploader.upload(node.write())
+        assert failures == 1
+        assert set(between(22, 29)) <= set(restorable(archive, node)), fails_at
+
+
+def test_a_gap_is_bridged_by_a_snapshot_and_filled_by_another_member(archive, node):
+    node.uploader(archive).upload(node.write(5))
+    node.oldest = node.write(5)
+    newcomer = node.uploader(archive)
+    newcomer.upload(node.write(2))
+    newcomer.upload(node.write(2))
+    assert (restorable(archive, node), newcomer.gap) == ([*between(1, 5), 12, 13, 14], 12)
+    node.oldest = 0
+    node.uploader(archive).fill()
+    newcomer.tidy()
+    assert (restorable(archive, node), newcomer.gap) == (between(1, 14), 0)
+
+
+def test_days_of_uploads_keep_the_archive_small(archive, node):
+    """An upload is one request. Segments are merged, and the archive reaches back as far as it must and little more."""
+    uploader = node.uploader(archive, archive_retain=4 * HOUR)
+    for number in range(1, 8 * 360 + 1):
+        uploader.upload(node.write())
+        if number % 60 == 0:
+            uploader.tidy()
+    assert archive.requests["write"] < 1.03 * number and archive.requests["list"] <= 2 * (number // 60 + 1)
+    assert len(archive.files) < 5 * 6 + 6 + 2 * upload.MERGE_AFTER
+    reached = restorable(archive, node)
+    assert reached == between(reached[0], number) and 4 * 360 <= len(reached) <= 5 * 360 + 2
+
+
+def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
+    """It uploads nothing, however long the dict is idle, and removes what a killed uploader has left."""
+    uploader = node.uploader(archive, archive_retain=HOUR)
+    for seconds in (HOUR, HOUR, 1, 1):
+        uploader.upload(node.write(seconds=seconds))
+    [part] = archive.folders()
+    archive.files[f"{part}/.abandoned.part"], writes = b"", archive.requests["write"]
+    node.time += 1000 * HOUR
+    uploader.tidy()
+    assert (restorable(archive, node), len(archive.files), archive.requests["write"]) == ([2, 3, 4], 3, writes)
+
+
+def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monkeypatch, caplog):
+    monkeypatch.setattr(upload, "LONG_LOG_BYTES", 10 * upload.ENTRY_BYTES)
+    node.has_room = False
+    node.uploader(archive).upload(node.write(10))
+    assert restorable(archive, node) == between(1, 10) and "gets no new snapshot for now" in caplog.text
+    node.has_room = True
+    node.uploader(archive).upload(node.write())
+    assert b"snapshot" in archive.files.values()
+
+
+@pytest.mark.parametrize("lost", [slice(None), slice(1), slice(1, 2), slice(2, 3)])
+def test_files_that_disappear_are_replaced(archive, node, lost):
+    """Even if the dict is idle, and the node no longer has the entries."""
+    uploader = node.uploader(archive)
+    for _ in range(3):
+        uploader.upload(node.write())
+    for name in sorted(archive.files)[lost]:
+        del archive.files[name]
+    node.oldest = 3
+    uploader.tidy()
+    assert restorable(archive, node)[-1] == 3
+
+
+def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archive, node, caplog):
+    """A restored cluster gets a part of its own. The old one keeps to its part, and says that it is not the latest."""
+    node.uploader(archive).upload(node.write(2))
+    before = dict(archive.files)
+    stranger = Node("b" * 32, node.cluster_id)
+    with pytest.raises(StorageError, match=r"another cluster.*replidict restore memory"):
+        stranger.uploader(archive).upload(stranger.write(5))
+    assert archive.files == before
+
+    restored, elsewhere = Node(node.identity, "2" * 32, node.log, revision=10**15), Memory()
+    for place in (archive, elsewhere):
+        uploader = restored.uploader(place, archive_retain=1)
+        uploader.upload(restored.write())
+        uploader.tidy()
+    assert before.items() < archive.files.items() and restorable(archive, restored) == [3]
+    node.uploader(archive).upload(node.write(5))
+    assert restorable(archive, restored) == [3] and "readers get its part 0002-" in caplog.text
+    with pytest.raises(StorageError, match="another cluster"):
+        node.uploader(elsewhere).upload(1)
+
+
+@pytest.mark.parametrize("written_since", [1, 9])
+def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_since):
+    """Its entries never mix with those that had the same indexes. A member that is merely behind keeps the part."""
+    node.uploader(archive).upload(node.write(6))
+    node.behind = 3
+    node.uploader(archive).upload(3)
+    assert len(archive.folders()) == 1
+    del node.log[3:]
+    node.terms = dict.fromkeys(range(4, 20), "another term")
+    for _ in range(2):
+        node.uploader(archive).upload(node.write(written_since))
+    assert len(archive.folders()) == 2 and restorable(archive, node) == between(3 + written_since, len(node.log))

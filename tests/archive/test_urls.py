@@ -1,0 +1,111 @@
+"""An archive at a URL. `tests/chaos/test_archive.py` uses a real S3 server."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+import uuid
+
+import fsspec
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+
+from replidict import StorageError
+from replidict.archive.files import listing
+from replidict.archive.urls import place_at, shown, upload_location
+
+SEGMENT = "000000000001-000000000002-20260101T000000Z.log"
+
+
+class Broken(MemoryFileSystem):
+    """A driver that quotes its credentials when it fails, and that fails in the middle of a file."""
+
+    protocol = "broken"
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(path.rpartition("@")[2].removeprefix("broken://"))
+
+    @staticmethod
+    def _get_kwargs_from_urls(path):
+        return {"url": path}
+
+    def cat_file(self, path):
+        raise RuntimeError(f"refused: {self.storage_options}")
+
+    def pipe_file(self, path, value):
+        super().pipe_file(path, value[:1])
+        raise ConnectionError("cut off")
+
+
+fsspec.register_implementation("broken", Broken, clobber=True)
+
+
+@pytest.mark.parametrize("form", ["{folder}", "file://{folder}", "local://{folder}", "memory://{name}/dict/"])
+def test_every_kind_of_place_keeps_files(tmp_path, form):
+    """A reader sees at once what another has written or removed."""
+    location = form.format(folder=(tmp_path / "archive").as_posix(), name=uuid.uuid4().hex)
+    writer, reader = place_at(location), place_at(location)
+    assert (reader.names(), reader.folders()) == ([], [])
+    (tmp_path / "file").write_bytes(b"copied")
+    writer.sub("part").write("a", b"written")
+    writer.sub("part").write("b", tmp_path / "file")
+    assert (sorted(reader.names()), reader.folders()) == (["part/a", "part/b"], ["part"])
+    with reader.sub("part").local("b") as path:
+        assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
+    for _ in range(2):
+        writer.remove("part/a")
+    assert reader.sub("part").names() == ["b"]
+    with pytest.raises(FileNotFoundError):
+        reader.read("part/a")
+
+
+def test_half_a_file_is_not_taken_for_a_segment():
+    place = place_at(f"broken://{uuid.uuid4().hex}")
+    with pytest.raises(OSError, match="cut off"):
+        place.write(SEGMENT, b"entries")
+    assert len(place.names()) == 1 and not any(listing(place.names()))
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("s3://key:se/cr+et@bucket/dict/", "s3://bucket/dict"),
+        ("sftp://me:p@ss?w#rd@host:22/dict", "sftp://host:22/dict"),
+        ("https://token@host/dict", "https://host/dict"),
+        ("az://container/dict?sas_token=secret&anon=false", "az://container/dict"),
+        ("s3://bucket/me@work", "s3://bucket/me@work"),
+    ],
+)
+def test_a_url_is_shown_without_credentials(url, expected):
+    assert shown(url) == expected
+
+
+def test_a_driver_cannot_reveal_credentials():
+    """Neither an error nor its traceback has the password or an option of the URL, which the driver does get."""
+    url = "broken://me:hunter%402@host/dict?token=sesame&anon=false"
+    with pytest.raises(OSError, match=r"refused: .*me:\*\*\*@host.*'token': '\*\*\*', 'anon': False") as caught:
+        place_at(url).read("a")
+    told = "".join(traceback.format_exception(caught.value)) + str(place_at(url)) + repr(place_at(url))
+    assert "hunter" not in told and "sesame" not in told
+
+
+@pytest.mark.parametrize("missing", ["fsspec", "driver"])
+def test_a_missing_package_is_named(monkeypatch, missing):
+    if missing == "fsspec":
+        monkeypatch.setitem(sys.modules, "fsspec", None)
+    monkeypatch.setitem(sys.modules, "gcsfs", None)
+    with pytest.raises(StorageError, match=r"^gs://bucket/dict needs .*pip install 'replidict\[archive\]' gcsfs$"):
+        place_at("gs://bucket/dict?token=secret")
+
+
+@pytest.mark.parametrize(
+    "archive",
+    ["", 1, b"folder", "s3://", "s3:/me:hunter2@bucket", "cache::s3://bucket", "s4://me:hunter2@bucket", "node/a"],
+)
+def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
+    """That includes a URL that `Path` has mangled, and a folder in the node's own directory."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match=r"archive|protocol") as caught:
+        upload_location(archive, "node")
+    assert "hunter2" not in str(caught.value)
