@@ -15,6 +15,7 @@ from typing_extensions import override
 #     +-- NotCommitted                      the write was not applied, and never will be
 #     |   +-- RemovedError (ClosedError)    this node was removed, or its cluster was recovered elsewhere
 #     |   +-- TransactionConflict           another write has changed a key that the transaction had read
+#     |   +-- DictFull                      the dict has reached its size limit; reading and deleting still work
 #     |   +-- DiskFull                      the disk has no room for more values; reading and deleting still work
 #     |   +-- LeaseLost                     the lease has ended, and with it its keys and locks
 #     |       +-- LockLost                  the lock is no longer held, and may belong to another process
@@ -84,6 +85,14 @@ class RemovedError(NotCommitted, ClosedError):
 
     Use the remaining nodes. To bring this one back, open it in an empty directory with `join=` or
     `discover=`.
+    """
+
+
+class DictFull(NotCommitted):
+    """The write was not applied, because it would take the dict past `Options.max_dict_bytes`.
+
+    Reading, deleting, locking and finishing jobs still work, and so does any write that doesn't make the dict larger.
+    Delete keys, or give the members more memory or a higher limit, then write again.
     """
 
 

@@ -37,6 +37,7 @@ _TYPES: dict[str, tuple[type, ...]] = {
     "float": (int, float),
     "float | None": (int, float, type(None)),
     "int": (int,),
+    "int | None": (int, type(None)),
     "bool": (bool,),
 }
 
@@ -96,6 +97,11 @@ class Options:
     max_command_bytes: int = MiB
     """`update()` is atomic up to this many encoded bytes. A larger update is split into several commands, in order."""
 
+    max_dict_bytes: int | None = None
+    """How large the dict may get, in bytes, as `Status.dict_bytes` counts them. A write that would take it past this
+    limit raises `DictFull`. With None, the limit follows from the memory that this node may use. If the members have
+    different limits, the smallest one applies to all."""
+
     log_retain: int = 20_000
     """How many applied log entries are kept for followers that lag behind. A follower that needs older ones gets a
     snapshot."""
@@ -112,7 +118,8 @@ class Options:
 
     history_bytes: int = 64 * MiB
     """How much memory a node may use for the changes that it keeps for watches, in bytes. The memory that the dict
-    itself needs is not included. One large command may exceed both limits until a few more writes are made."""
+    itself needs is not included. One large command may exceed both limits until a few more writes are made. A
+    member with less than 1 GiB of memory lowers the default to a sixteenth of its memory."""
 
     switch_interval: float | None = 0.0002
     """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or
@@ -153,6 +160,7 @@ class Options:
             max_key_bytes: int = ...,
             max_value_bytes: int = ...,
             max_command_bytes: int = ...,
+            max_dict_bytes: int | None = ...,
             log_retain: int = ...,
             snapshot_retain: int = ...,
             scrub_bytes_per_second: int = ...,

@@ -199,6 +199,14 @@ class Status:
     """The zones of the voters, sorted, with a zone repeated for each voter in it. A voter is left out if its
     `Member.zone` is None."""
 
+    dict_bytes: int = 0
+    """The size of the dict in bytes, which approximates the memory that a copy of it takes. It counts the encoded keys
+    and values, and a fixed overhead for each key, ttl and job. All members have the same size at the same log entry."""
+
+    max_dict_bytes: int | None = None
+    """The limit on `dict_bytes`, beyond which writes raise `DictFull`: see `Options.max_dict_bytes`. None until a new
+    cluster has elected a leader, and while the feature level is below 5."""
+
 
 @dataclass(frozen=True)
 class LockInfo:

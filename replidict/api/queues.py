@@ -17,7 +17,16 @@ from replidict.copy.leases import milliseconds
 from replidict.copy.locks import JobRequest, JobSpec
 from replidict.copy.queries import CountJobs, Jobs, pack_text
 from replidict.copy.waiting import Pending, Steps, Waiter
-from replidict.errors import DecodingError, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
+from replidict.errors import (
+    DecodingError,
+    DictFull,
+    LeaseLost,
+    LockLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    brief,
+)
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
@@ -165,7 +174,8 @@ class BaseJob(Unpicklable, Generic[V]):
         """Give the job back after its `with` block has raised an error. Waits for the cluster, so that the caller's
         next read shows the job's new state, unless the caller is being interrupted or has just waited in vain."""
         try:
-            if self._open and isinstance(error, Exception) and not isinstance(error, NotCommitted | OutcomeUnknown):
+            has_waited = isinstance(error, NotCommitted | OutcomeUnknown) and not isinstance(error, DictFull)
+            if self._open and isinstance(error, Exception) and not has_waited:
                 self._note_failure(error)
                 self._ended = GIVEN_BACK
                 with suppress(ReplidictError):  # the block's own error is the one to raise

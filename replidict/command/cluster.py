@@ -70,6 +70,7 @@ def status(client: Client, as_json: bool) -> None:
         ("committed", f"up to log entry {found.commit_index}"),
         ("applied", f"up to log entry {found.applied_index}"),
         ("content", f"{found.keys} keys, revision {found.revision}"),
+        *([("size", _fullness(found.dict_bytes, found.max_dict_bytes))] if found.max_dict_bytes else []),
         ("others", ", ".join(connected) or None),
         *([("tolerates", _failures(found.failure_tolerance))] if client.level >= TOLERANCE_LEVEL else []),
         *([("voter count", found.voter_count)] if found.voter_count else []),
@@ -95,6 +96,10 @@ def _failures(count: int) -> str:
 
 def _other_cluster(found: Status) -> str:
     return f"a second cluster was found at {printable(', '.join(found.other_cluster))}: see the log of {found.address}"
+
+
+def _fullness(used: int, limit: int) -> str:
+    return f"{size(used)} of at most {size(limit)} ({100 * used // limit}%)"
 
 
 def _room(count: int) -> str:

@@ -106,6 +106,8 @@ def described(command: bytes) -> str:
             return f"voters {' '.join(voters)}" + (f", learners {' '.join(learners)}" if learners else "")
         case cmd.RaiseLevel(level=level):
             return f"the feature level is {level}"
+        case cmd.SetLimits(members=members):
+            return f"the dict may grow to {size(min(members.values()))}" if members else "the dict has no size limit"
         case cmd.Tick(milliseconds=milliseconds):
             return f"the cluster's clock shows {milliseconds / 1000:.3f} s"
 

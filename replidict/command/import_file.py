@@ -25,7 +25,7 @@ from replidict.command.output import (
     print_result,
     progress,
 )
-from replidict.errors import DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
+from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
@@ -189,7 +189,7 @@ def _write(client: Client, checked: Checked) -> int:
         unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
         if not written and not unsure:
             raise
-        kind = DiskFull if isinstance(error, DiskFull) else OutcomeUnknown
+        kind = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
         raise kind(
             f"{written:,} of {checked.count:,} keys are written, and {'perhaps some' if unsure else 'none'} of "
             f"the others: {str(error) or 'interrupted'}. It is safe to import the file again"

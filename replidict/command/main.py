@@ -20,7 +20,7 @@ from replidict.command.import_file import import_file
 from replidict.command.jobs import jobs
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
 from replidict.command.lock import lock
-from replidict.command.options import PATH, Protection, protected
+from replidict.command.options import PATH, Protection, bytes_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
@@ -80,6 +80,10 @@ logger = logging.getLogger(__name__)
     "--forget-after", default=Options.forget_after, show_default=True, metavar="SECONDS",
     help="Wait to forget a standby.",
 )  # fmt: skip
+@click.option(
+    "--max-dict-bytes", type=bytes_of, envvar="REPLIDICT_MAX_DICT_BYTES", metavar="SIZE",
+    help="As 2GiB. Default: by memory.",
+)  # fmt: skip
 @protected
 @click.option("--require-encryption", is_flag=True, help="Refuse nodes and programs that don't encrypt.")
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
@@ -101,6 +105,7 @@ def serve(
     election_timeout: float,
     replace_after: float,
     forget_after: float,
+    max_dict_bytes: int | None,
     protection: Protection,
     require_encryption: bool,
     http_token_file: Path | None,
@@ -142,6 +147,7 @@ def serve(
         replace_after=replace_after,
         forget_after=forget_after,
         require_encryption=require_encryption,
+        max_dict_bytes=max_dict_bytes,
     )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count, "zone": zone})

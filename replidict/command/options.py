@@ -6,9 +6,11 @@ import functools
 import io
 import math
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -50,6 +52,15 @@ INPUT_FILE = _Path(exists=True, dir_okay=False, allow_dash=True)
 
 PATH = _Path(path_type=Path)
 """The type of every other option and argument that is a path."""
+
+
+def bytes_of(text: str) -> int:
+    """Read a number of bytes with an optional unit: `500MB`, `2GiB`, or `2Gi` as in Kubernetes."""
+    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,15})?) ?(?:([kmg])(i?))?b?", text.lower(), re.ASCII)
+    if found is None:
+        raise click.BadParameter(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
+    number, unit, binary = found.groups()
+    return int(Decimal(number) * (1024 if binary else 1000) ** " kmg".index(unit or " "))
 
 
 def hint_without_leader(client: Client, what: str) -> None:

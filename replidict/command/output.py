@@ -17,6 +17,7 @@ from typing_extensions import Buffer, override
 
 from replidict.client import UnreachableError
 from replidict.errors import (
+    DictFull,
     DiskFull,
     LockLost,
     NotCommitted,
@@ -38,7 +39,7 @@ from replidict.machine.codec import to_json
 #     2    the command line is wrong
 #     3    definitely not done: no leader could be reached, or another change was in progress; try again
 #     4    outcome unknown: the change may have taken effect, or may still do so; check before trying again
-#     5    a file is damaged or in use, or the disk is full
+#     5    a file is damaged or in use, or the disk or the dict is full
 #     6    no answer in time: the node can't be reached, or no majority confirmed a read
 #     7    refused: the secret or the certificates don't match, or are missing
 #     8    not done, and never will be: the node was removed, or its cluster was recovered without it; don't start the
@@ -56,6 +57,7 @@ INTERRUPTED = 130
 _STATUS: list[tuple[type[ReplidictError], int]] = [
     (RemovedError, 8),  # must come before its base class NotCommitted, whose status means "try again"
     (LockLost, LOST),  # so must this
+    (DictFull, 5),
     (DiskFull, 5),
     (NotCommitted, 3),
     (OutcomeUnknown, UNKNOWN),
@@ -129,6 +131,7 @@ _FLAGS = {
     "heartbeat=": "--heartbeat", "election_timeout=": "--election-timeout", "secret=": "--secret-file",
     "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
     "require_encryption=True": "--require-encryption",
+    "max_dict_bytes=": "--max-dict-bytes",
 }  # fmt: skip
 """Maps the Python arguments that appear in error messages to the equivalent command-line flags."""
 

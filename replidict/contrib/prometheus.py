@@ -25,6 +25,7 @@ GAUGES = {
     "applied_index": "Last log entry that this node's copy includes",
     "revision": "Changes that this node's copy includes",
     "keys": "Keys in the dict",
+    "dict_bytes": "Size of the dict, which approximates its memory",
     "leases": "Leases that have not ended",
     "locks": "Held locks and semaphore permits",
     "log_entries": "Log entries kept on disk",
@@ -95,6 +96,7 @@ class Collector(registry.Collector):
         for name, meaning in COUNTERS.items():
             yield CounterMetricFamily(f"replidict_{name}", meaning, getattr(status, name))
         for name, meaning, value in (
+            ("max_dict_bytes", "Size beyond which the dict refuses to grow", status.max_dict_bytes),
             ("room_bytes", "Bytes that this node may still store on its disk", status.room_bytes),
             ("certificate_end_time_seconds", _CERTIFICATE, status.certificate_ends),
             ("gil_wait_seconds", "How long this node has recently waited for the GIL each time", status.gil_wait),

@@ -132,8 +132,8 @@ class Progress(_Effect, frozen=True, tag=11):
     revision: int
     clock: int
     """The replicated clock, in milliseconds."""
-    counts: tuple[int, int, int, int, int]
-    """The fields `keys`, `leases`, `locks`, `waiting` and `expired` of the status."""
+    counts: tuple[int, int, int, int, int, int]
+    """The fields `keys`, `leases`, `locks`, `waiting`, `expired` and `dict_bytes` of the status."""
     destroyed: int
     """A number that changes whenever a queue or stream is destroyed."""
     transact_locks: list[str]

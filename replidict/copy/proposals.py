@@ -37,6 +37,7 @@ import msgspec
 from replidict.copy.interfaces import Consensus, Level
 from replidict.copy.statistics import Statistics
 from replidict.errors import (
+    DictFull,
     DiskFull,
     EncodingError,
     LeaseLost,
@@ -73,6 +74,9 @@ LARGE_RESULT = 64 * 1024
 
 REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in (LeaseLost, LockLost)}
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
+
+MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
+"""The advice in `DictFull`. It is not part of the operation's result, because every node stores that."""
 
 
 _CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
@@ -115,6 +119,8 @@ def result_of(answered: Write) -> cmd.Result:
         raise_copy(answered.error)
     if isinstance(answered.result, str):
         name, _, why = answered.result.partition(": ")
+        if name == DictFull.__name__:
+            raise DictFull(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
         if name in REFUSALS:
             raise REFUSALS[name](f"{why}: this write changed nothing")
         raise ReplidictError(f"this write could not be performed, and changed nothing: {answered.result}")

@@ -53,6 +53,7 @@ PROBLEMS: dict[str, tuple[int, str]] = {
     "read-timeout": (503, "The read could not be confirmed in time"),
     "removed": (503, "This node is no longer a member of its cluster"),
     "outcome-unknown": (504, "The write may or may not have been done"),
+    "dict-full": (507, "The dict is full, and the write was not done"),
     "disk-full": (507, "The disk is full, and the write was not done"),
 }
 """The status and title for each type of problem. In responses, the types have the prefix `urn:replidict:`."""
@@ -80,6 +81,7 @@ def problem_of(error: errors.ReplidictError) -> Problem:
     kinds: dict[type[errors.ReplidictError], str] = {
         errors.RemovedError: "removed",
         errors.TransactionConflict: "transaction-conflict",
+        errors.DictFull: "dict-full",
         errors.DiskFull: "disk-full",
         errors.NotCommitted: "not-committed",
         errors.OutcomeUnknown: "outcome-unknown",

@@ -721,6 +721,12 @@ class RaiseLevel(_Command, frozen=True, tag=5):
     """If not empty, the cluster's random identity from this entry on. It is stored only if the level rises."""
 
 
+class SetLimits(_Command, frozen=True, tag=17):
+    """Set how large a dict each member can hold, in bytes, by the member's name (see `size`). Level 5."""
+
+    members: dict[str, int]
+
+
 class Tick(_Command, frozen=True, tag=6):
     """Set the cluster's clock to the leader's time. The clock never goes back. What is due then expires (see
     `coordination`).
@@ -749,7 +755,16 @@ def autopilot_of(configuration: Configuration) -> AutopilotState | None:
 
 
 Command: TypeAlias = (
-    NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch | AutopilotConfiguration | BeginTerm
+    NoOp
+    | OpenSession
+    | Batch
+    | Configuration
+    | RaiseLevel
+    | SetLimits
+    | Tick
+    | TimedBatch
+    | AutopilotConfiguration
+    | BeginTerm
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -785,6 +800,9 @@ NO_OP = encode(NoOp())
 
 BEGIN_TERM_LEVEL = 5
 """The feature level that `BeginTerm` needs."""
+
+LIMITS_LEVEL = 5
+"""The feature level that `SetLimits` needs."""
 
 
 CONFIGURATIONS, TIMED = (b"\x04", b"\x08"), b"\x07"

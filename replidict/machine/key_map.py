@@ -18,7 +18,7 @@ from __future__ import annotations
 import heapq
 import sys
 import weakref
-from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
@@ -287,11 +287,19 @@ def items_of(rows: Iterable[tuple[int, bytes, bytes, int]]) -> dict[Hashable, It
     return items
 
 
+def content_bytes(items: Collection[Item]) -> int:
+    """Return what these items add to `KeyMap.content_bytes`."""
+    return sum(2 * len(item.key) + len(item.value) for item in paced(items))
+
+
 class KeyMap:
     """The map, its revision, and the changes since the last `take_changes`."""
 
     def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         self.items: dict[Hashable, Item] = {}
+        self.content_bytes = 0
+        """The size of the encoded keys and values. Keys count twice, because the map also has them decoded. `mirror`
+        does not update this."""
         self.plain = True
         """Whether every key is its own canonical key (see `equality`), so that `items` contains the actual keys."""
         self.readable = self.items
@@ -470,8 +478,10 @@ class KeyMap:
         if present is None:
             position, previous, written = self.next_position, None, 0
             self.next_position += 1
+            self.content_bytes += 2 * len(encoded) + len(value)
         else:
             encoded, position, previous, written = present.key, present.position, present.value, present.revision
+            self.content_bytes += len(value) - len(previous)
             if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
             if self.coordination.queues.held and value != previous:
@@ -489,14 +499,16 @@ class KeyMap:
         items, position = self.items, self.next_position
         expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
         held = self.coordination.queues.held
-        changes = []
+        changes, added = [], 0
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
                 at, previous, written = position, None, 0
                 position += 1
+                added += 2 * len(encoded) + len(value)
             else:
                 encoded, at, previous, written = present.key, present.position, present.value, present.revision
+                added += len(value) - len(previous)
                 if expiring:
                     detach(at)
                 if held and value != previous:
@@ -506,6 +518,7 @@ class KeyMap:
         self._changes.rows += changes
         self._events += changes
         self.next_position = position
+        self.content_bytes += added
         return made
 
     def remove(self, key: Hashable) -> Item | None:
@@ -543,11 +556,13 @@ class KeyMap:
         removed = [*map(self.items.pop, paced(pending))]
         self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
         self.readable = at_rest
+        self.content_bytes -= content_bytes(removed)
         return removed
 
     def note_removal(self, item: Item) -> None:
         """Record that the current revision removes the key of this item. This does not change the map."""
         self.coordination.forget_keys((item.position,))
+        self.content_bytes -= 2 * len(item.key) + len(item.value)
         change = KeyChange(item.position, item.key, None, self.revision, item.value, "delete", item.revision)
         self._changes.rows.append(change)
         self._events.append(change)

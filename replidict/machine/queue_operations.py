@@ -42,7 +42,7 @@ def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
                 keys.coordination.queues.adopt(key, row.position)
 
 
-def _next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Hashable] = ()) -> tuple[int, str]:
+def next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Hashable] = ()) -> tuple[int, str]:
     """Return the number and the key of the next entry in this stream or queue."""
     number = series.last + 1
     while (key := key_of(prefix, number)) in keys.items or key in pending:  # the program has stored this key itself
@@ -53,7 +53,7 @@ def _next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Ha
 def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
     """Apply `Append`."""
     series = keys.coordination.queues.begin(op.prefix, jobs=False)
-    number, key = _next_entry(keys, op.prefix, series)
+    number, key = next_entry(keys, op.prefix, series)
     series, beyond = series.with_last(number, op.keep)
     old = [each for n in beyond if (each := key_of(op.prefix, n)) in keys.items]
     if len(old) > keys.coordination.limit:  # `keep` has been lowered
@@ -83,7 +83,7 @@ def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
     series = queues.begin(op.prefix, jobs=True)
     if type(op) is cmd.PutUniqueJob and (present := queues.named(op.prefix, op.unique)) is not None:
         return present
-    number, key = _next_entry(keys, op.prefix, series)
+    number, key = next_entry(keys, op.prefix, series)
     keys.store(key, encode_key(key), op.value)
     _add_job(keys, op, series, number, keys.items[key].position)
     return number
@@ -188,7 +188,7 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
         elif adds_key(keys, write):
             op = write.operation
             series = queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
-            number, key = _next_entry(keys, op.prefix, series, pending)
+            number, key = next_entry(keys, op.prefix, series, pending)
             pending[key] = item = keys.make_item(None, encode_key(key), op.value)
             if isinstance(op, cmd.PutJob):
                 _add_job(keys, op, series, number, item.position)

@@ -71,7 +71,15 @@ REASONS_KEPT = 10_000
 
 JobState: TypeAlias = Literal["waiting", "delayed", "running", "failed"]
 
+TEXT_BYTES = 200
+"""The memory that Python needs for a job's unique name or error, apart from its content."""
+
 _pack = msgspec.msgpack.encode
+
+
+def text_bytes(text: str | None) -> int:
+    """Return what a job's unique name or error adds to the size of the dict. The job's row has it a second time."""
+    return TEXT_BYTES + 2 * len(text.encode()) if text else 0
 
 
 def key_of(prefix: str, number: int) -> str:
@@ -185,6 +193,11 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
         """The state of the job, as users see it."""
         return "failed" if self.failed else "running" if self.request else "delayed" if self.due else "waiting"
 
+    @property
+    def text_bytes(self) -> int:
+        """What the unique name and the error add to the size of the dict."""
+        return text_bytes(self.unique) + text_bytes(self.error) if self.unique or self.error else 0
+
     def row(self) -> bytes:
         """Return the job's row. The fields of level 4 are left out unless one of them is used (rule 7)."""
         if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
@@ -271,6 +284,8 @@ class QueueTable:
         """Changed rows are named in `dirty`. Requests that stop waiting or lose a job are added to `requests`."""
         self.series: dict[str, Series] = {}
         self.jobs: dict[int, JobRecord] = {}
+        self.text_bytes = 0
+        """The sum of `JobRecord.text_bytes` over all jobs."""
         self.held: dict[int, int] = {}
         """Maps each request that holds a job to the position of that job."""
         self.waiting: dict[int, Waiting] = {}
@@ -359,6 +374,7 @@ class QueueTable:
     def add(self, job: JobRecord, position: int, rest_ms: int = 0) -> None:
         """Add the job whose key is at `position`. Unless it has failed, it is free after `rest_ms` milliseconds."""
         self.jobs[position] = job
+        self.text_bytes += job.text_bytes
         self.indexes[job.prefix].add(job)
         if job.failed:
             self.dirty_jobs.add(position)
@@ -419,7 +435,8 @@ class QueueTable:
         if not job.failed:
             return False
         self.indexes[job.prefix].failed.remove(job.number)
-        job.failed, job.attempts, job.error = False, 0, None
+        job.failed, job.attempts = False, 0
+        self._set_error(job, None)
         if job.unique:
             self.indexes[job.prefix].add_name(job.unique, job.number)
         self._free_or_rest(position, job, 0)
@@ -443,6 +460,7 @@ class QueueTable:
         """Remove the job whose key is or was at `position`. Called when that key is removed. `finished` means that the
         job's own worker removes it."""
         job = self.jobs.pop(position)
+        self.text_bytes -= job.text_bytes
         index = self.indexes[job.prefix]
         if job.request:
             if not finished:
@@ -465,6 +483,7 @@ class QueueTable:
                 self.forget(position)
                 continue
             del self.jobs[position]
+            self.text_bytes -= job.text_bytes
             self.indexes[job.prefix].remove(job)
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
@@ -579,7 +598,7 @@ class QueueTable:
         if not count:
             job.attempts -= 1
         if error is not None:
-            job.error = error
+            self._set_error(job, error)
         if fail or (count and 0 < job.max_attempts <= job.attempts):
             self._fail(position, job)
         else:
@@ -590,12 +609,18 @@ class QueueTable:
     def _fail(self, position: int, job: JobRecord) -> None:
         """Take a job away from its worker, and set it aside."""
         index = self.indexes[job.prefix]
-        job.error, job.failed = GIVEN_BACK if job.error is None else job.error, True
+        job.failed = True
+        if job.error is None:
+            self._set_error(job, GIVEN_BACK)
         self._release(position, job)
         index.failed.add(job.number)
         if job.unique:
             index.remove_name(job.unique, job.number)
         self.dirty_jobs.add(position)
+
+    def _set_error(self, job: JobRecord, error: str | None) -> None:
+        self.text_bytes += text_bytes(error) - text_bytes(job.error)
+        job.error = error
 
     def _leave_line(self, request: int) -> Waiting:
         waited = self.waiting.pop(request)
@@ -670,6 +695,7 @@ class QueueTable:
         for position, job in self.jobs.items():
             index = self.indexes[job.prefix]
             index.add(job)
+            self.text_bytes += job.text_bytes
             if job.due:
                 self._clock.jobs.set(position, job.due)
             if job.request:

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import LeaseLost, StorageError
+from replidict.errors import DictFull, LeaseLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queue_operations, term_ids
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
@@ -29,7 +29,7 @@ from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
-from replidict.machine.key_map import Hiding, KeyMap, items_of
+from replidict.machine.key_map import Hiding, KeyMap, content_bytes, items_of
 from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
     MAX_CLEAR_EVENTS,
@@ -43,13 +43,15 @@ from replidict.machine.outcomes import (
     answer_without_applying,
 )
 from replidict.machine.queues import OtherEntries
-from replidict.machine.transactions import incremented, transact, transact_under
+from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SizeLimit, decode_limit
+from replidict.machine.size.total import size_of
+from replidict.machine.transactions import conflicts, conflicts_under, incremented, transact, transact_under
 from replidict.runtime.long_work import paced
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
 
-SETTINGS = ("level", term_ids.ROW, "fully_labelled")
+SETTINGS = ("level", term_ids.ROW, "fully_labelled", LIMIT_ROW)
 """The system rows that even a copy without any keys needs."""
 
 
@@ -71,6 +73,7 @@ class LoadedState:
         rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded."""
         self.index, self.revision, self.next_position = index, revision, next_position
         self.items = items_of(rows)
+        self.content_bytes = content_bytes(self.items.values())
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.system_rows = dict(system_rows)
         self.hashes = StateDigest(self.items.values(), self.sessions, self.system_rows)
@@ -88,6 +91,8 @@ class StateMachine(KeyMap):
         self.sessions: dict[int, Session] = {}
         self.term_ids = term_ids.TermIds()
         self.level = 1
+        self.size_limit: SizeLimit | None = None
+        self._near_limit: SizeLimit | None = None  # the limit, if the current batch may reach it
         self.system_rows: dict[str, bytes] = {}
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
         self.digested = (0, b"")
@@ -101,6 +106,12 @@ class StateMachine(KeyMap):
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
 
+    @property
+    def max_bytes(self) -> int | None:
+        """The limit on the size of the dict, or None if there is none. Any thread may read this."""
+        limit = self.size_limit
+        return None if limit is None else limit.bytes
+
     def is_fully_labelled(self) -> bool:
         """Whether every value of a custom codec has a label, because nothing was written before labels were."""
         return self._fully_labelled
@@ -111,6 +122,7 @@ class StateMachine(KeyMap):
         """Replace the whole state. The state machine takes ownership of `state`, and does not copy it."""
         self._show_hidden()
         self._load_keys(state.items, state.revision, state.next_position)
+        self.content_bytes = state.content_bytes
         self.sessions, self.system_rows = state.sessions, state.system_rows
         self.use_settings(self.system_rows)
         self.coordination.load(self.system_rows, self.items)
@@ -125,6 +137,7 @@ class StateMachine(KeyMap):
         self.level = _LEVEL.decode(rows["level"]) if "level" in rows else 1
         self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
         self._fully_labelled = "fully_labelled" in rows
+        self.size_limit = decode_limit(rows[LIMIT_ROW]) if LIMIT_ROW in rows else None
         self.coordination.use_level(self.level)
 
     def skip_to(self, revision: int) -> None:
@@ -192,6 +205,8 @@ class StateMachine(KeyMap):
             outcome: Outcome = None
             match cmd.decode_at(index, command):
                 case cmd.Batch() as batch:
+                    limit, most = self.size_limit, MOST_GROWTH * len(command)
+                    self._near_limit = limit if limit is not None and size_of(self) + most > limit.bytes else None
                     outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
                 case cmd.OpenSession(nonce):
                     self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
@@ -202,6 +217,9 @@ class StateMachine(KeyMap):
                     self._changes.system_rows[term_ids.ROW] = self.term_ids.begin(index, term_id)
                 case cmd.RaiseLevel(level, identity):
                     self._raise_level(level, identity)
+                case cmd.SetLimits(members):
+                    self.size_limit = SizeLimit.of(members, size_of(self)) if members else None
+                    self._changes.system_rows[LIMIT_ROW] = cmd.encode(self.size_limit) if members else None
                 case cmd.Tick() as tick:
                     self.coordination.tick(tick)
                     self._show_hidden()
@@ -277,7 +295,7 @@ class StateMachine(KeyMap):
         if self.coordination.has_overdue:
             results = self._perform_with_overdue(operations)
         else:
-            together = self._put_all(operations) if len(operations) > 1 else None
+            together = self._put_all(operations) if len(operations) > 1 and self._near_limit is None else None
             results = together or [*map(self._perform, paced(operations))]
         if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
@@ -316,11 +334,37 @@ class StateMachine(KeyMap):
         """Perform one operation. Every operation checks its arguments before it changes anything, so a refused
         operation changes nothing."""
         try:
+            if self._near_limit is not None:
+                operation = self._near_limit.admit(self, operation, self._may_write)
             return _PERFORM[type(operation)](self, operation)
         except Malformed as refused:
             return f"EncodingError: {refused}"
-        except (LeaseLost, OtherKind, OtherEntries) as refused:
+        except (DictFull, LeaseLost, OtherKind, OtherEntries) as refused:
             return f"{type(refused).__name__}: {refused}"
+
+    def _may_write(self, op: cmd.Operation) -> bool:
+        """Whether the conditions of an operation are met. Raises `LeaseLost` if its lock or lease is gone."""
+        match op:
+            case cmd.Add() | cmd.SetDefault():
+                return canonical_key(op.key) not in self.items
+            case cmd.Replace():
+                present = self.items.get(canonical_key(op.key))
+                return present is not None and present.revision == op.revision
+            case cmd.CompareAndSet():
+                present = self.items.get(canonical_key(op.key))
+                return present is not None and self._equal(present.value, op.expected)
+            case cmd.TransactUnder():
+                return conflicts_under(self, op) is None
+            case cmd.Transact():
+                return conflicts(op, self.items, self.revision) is None
+            case cmd.Fenced():
+                self.coordination.locks.check_held(op.name, op.token)
+                return self._may_write(op.operation)
+            case cmd.Expiring():
+                if op.lease is not None:
+                    self.coordination.leases.check_open(op.lease)
+                return self._may_write(op.operation)
+        return True
 
     # -- operations -------------------------------------------------------------------------------------------
 
@@ -341,17 +385,8 @@ class StateMachine(KeyMap):
 
     def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
         """Store a value if the operation's condition is met. Returns whether it was met."""
-        key = canonical_key(op.key)
-        present = self.items.get(key)
-        match op:
-            case cmd.Add():
-                met = present is None
-            case cmd.Replace():
-                met = present is not None and present.revision == op.revision
-            case cmd.CompareAndSet():
-                met = present is not None and self._equal(present.value, op.expected)
-        if met:
-            self.store(key, op.key, op.value)
+        if met := self._may_write(op):
+            self.store(canonical_key(op.key), op.key, op.value)
         return met
 
     def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
@@ -379,6 +414,7 @@ class StateMachine(KeyMap):
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
+            self.content_bytes = 0
             self.coordination.forget_all_keys()
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()

@@ -21,9 +21,11 @@ from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes, Outcome
+from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
+from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
 from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
@@ -89,14 +91,19 @@ class RaftNode(DictCopy, EngineListener):
         wake: Callable[[], None],
         boot_id: str | None = None,
         serves_programs: bool = False,
+        memory: int | None = None,
         **arguments: Unpack[EngineArguments],
     ) -> None:
         """Load the state from the store. Raises `StorageError` if that fails. After any exception, the caller must
         close the store.
 
         `boot_id` identifies the clock in `arguments` across restarts (see `operating_system.boot_id`).
-        `serves_programs` says whether other processes can attach or connect.
+        `serves_programs` says whether other processes can attach or connect. `memory` is how many bytes this process
+        may use. Without it, the dict has no default limit.
         """
+        if memory is not None:
+            arguments["options"] = fitted(arguments["options"], memory, store.identity.address)
+            store.log.most_memory = min(store.log.most_memory, int(memory * LOG_SHARE))
         self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
@@ -106,6 +113,7 @@ class RaftNode(DictCopy, EngineListener):
         self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
+        self._limit_keeper = LimitKeeper(self.engine)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)
@@ -180,6 +188,7 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def before_sending(self) -> None:
         self.feature_level.step()
+        self._limit_keeper.step()
         self.cluster_clock.step()
         self.locks.step()
         self.leases.step()
@@ -255,6 +264,10 @@ class RaftNode(DictCopy, EngineListener):
             self.step()
         if engine.state.members.all == {engine.state.address} and self.feature_level.waits_for:
             self.step()  # raises the level, unless this node holds it
+        for _ in range(2):  # one step to become the leader, and one to set the limit before the first write
+            if engine.state.members.voters == {engine.state.address} and self._limit_keeper.is_outdated:
+                engine.needs_full_step = True
+                self.step()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
         if engine.state.last_applied >= max(self.store.joined_at, 1):
@@ -489,6 +502,8 @@ class RaftNode(DictCopy, EngineListener):
             applied_index=engine.state.last_applied,
             revision=self.machine.shown_revision,
             keys=len(self.machine.items),
+            dict_bytes=size_of(self.machine),
+            max_dict_bytes=self.machine.max_bytes,
             peers=all_shown(peer.address for peer in peers),
             connected=all_shown(peer.address for peer in peers if peer.connected),
             log_entries=len(store.log),

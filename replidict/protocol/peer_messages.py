@@ -371,6 +371,8 @@ class LinksAre(_Message, frozen=True, tag=20):
     """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
     closing: Annotated[dict[Name, Name], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """The members that are closing or were closed, each with the id of the process that the sender last saw, if any."""
+    max_dict_bytes: Number = 0
+    """How large a dict the sender can hold, or 0 if it has no limit (see `node.size_limit`)."""
 
 
 Message = (

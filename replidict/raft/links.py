@@ -62,6 +62,7 @@ class Links:
             level_hold=self.level_hold,
             acknowledged=state.store.pins.acknowledged,
             closing={peer.address: peer.process.process_id for peer in peers if peer.closing},
+            max_dict_bytes=state.options.max_dict_bytes or 0,
         )
         for peer in peers:
             if peer.connected and peer.report_sent != report:

@@ -99,9 +99,9 @@ class PartialCopy(RemoteCopy):
         status, progress = super().status(), self._progress
         if progress is None:
             return status
-        keys, leases, locks, waiting, expired = progress.counts
+        keys, leases, locks, waiting, expired, size = progress.counts
         status = replace(status, keys=keys, leases=leases, locks=locks, waiting=waiting, expired=expired)
-        return replace(status, watchers=self._watches.count)
+        return replace(status, dict_bytes=size, watchers=self._watches.count)
 
     @override
     def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:

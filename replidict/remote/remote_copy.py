@@ -28,6 +28,7 @@ from replidict.copy.locks import holder_at
 from replidict.errors import ReadTimeout, ReplidictError
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
+from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
@@ -141,6 +142,8 @@ class RemoteCopy(DictCopy):
                 "applied_index": machine.applied_index,
                 "revision": machine.shown_revision,
                 "keys": len(machine.items),
+                "dict_bytes": size_of(machine),
+                "max_dict_bytes": machine.max_bytes,
                 "feature_level": machine.level,
                 "watchers": self.history.watchers,
                 "leases": len(machine.coordination.leases.open),

@@ -41,6 +41,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.equality import canonical_key
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
+from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import SETTINGS, StateMachine
 from replidict.node.raft_node import RaftNode
 from replidict.operations.answers import answer_to, is_quick, row_of
@@ -597,6 +598,7 @@ class EffectFeed:
                 locks.holders,
                 locks.waiters,
                 coordination.expired,
+                size_of(machine),
             ),
             destroyed=feeds.destroyed,
             transact_locks=feeds.transact_locks,

@@ -38,6 +38,7 @@ from replidict.raft.install_snapshot import tidy
 from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.memory import memory_limit
 from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
 from replidict.security import Security, named_among
@@ -160,6 +161,7 @@ class NodeRunner(ThreadRunner):
                 node_id_at=None if security is None else partial(_node_id_at, security),
                 wake=self._wake,
                 boot_id=boot_id(),
+                memory=memory_limit(),
                 serves_programs=serves_programs,
             )
             self.address, self.path = store.identity.address, directory.path

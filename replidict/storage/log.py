@@ -47,6 +47,8 @@ class CachedLog:
         memory. `read(first, last, max_bytes)` reads entries from the table. It returns at least one, even if that entry
         is larger than `max_bytes`."""
         self.deleted_entries = 0
+        self.most_memory = MEMORY_BYTES
+        """The size limit of the entries in memory. A node with little memory lowers it."""
         self._read = read
         self.reset(start, sizes, tail)
 
@@ -164,8 +166,8 @@ class CachedLog:
     def release_memory(self, applied_index: int) -> None:
         """If the entries in memory take too much space, drop the oldest applied ones. When a lagging follower needs
         them, they are read from SQLite."""
-        if self._memory_bytes > MEMORY_BYTES:
-            self._forget(min(applied_index, self.durable_index), MEMORY_BYTES // 2)
+        if self._memory_bytes > self.most_memory:
+            self._forget(min(applied_index, self.durable_index), self.most_memory // 2)
 
     def _forget(self, last: int, enough: int) -> None:
         """Evict entries up to `last`, oldest first, until the cached entries take at most `enough` bytes."""

@@ -3,8 +3,8 @@
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
 NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers,
-connected, crowd, deploy. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise was
-broken; `violations` in the summary says which one, and how.
+connected, crowd, deploy, full. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise
+was broken; `violations` in the summary says which one, and how.
 """
 
 from __future__ import annotations
@@ -58,6 +58,12 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--slowdown", 1, "stretches the timers of idle clients, for a small machine"),
     ],
     "deploy": [("--rounds", 2, "how often each node is replaced"), ("--stall", 3.0, "seconds that writes may pause")],
+    "full": [
+        ("--kinds", "large,huge,keys,ttl,jobs,stream", "what fills the dict"),
+        ("--memory", 400, "MiB for each member"),
+        ("--limit", "RLIMIT_DATA", "or RLIMIT_AS"),
+        ("--rounds", 2, "how often the full dict is overwritten"),
+    ],
     "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
 }
 

@@ -23,7 +23,7 @@ def needed(command: bytes) -> int:
             return level
         case cmd.Batch(operations=operations):
             return max((operation.level for operation in operations), default=1)
-        case cmd.BeginTerm():
+        case cmd.BeginTerm() | cmd.SetLimits():
             return 5
         case cmd.AutopilotConfiguration():
             return 4

@@ -89,6 +89,8 @@ function kindOf(address, {standbys}, members) {
 function figures({status, disk_bytes}) {
   const shown = [
     ["Keys", count(status.keys)],
+    ["Dict size", bytes(status.dict_bytes)],
+    ["Dict limit", status.max_dict_bytes ? bytes(status.max_dict_bytes) : "none"],
     ["Revision", count(status.revision)],
     ["Term", count(status.term)],
     ["Log entries", count(status.log_entries)],

@@ -1,0 +1,143 @@
+"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import NamedTuple
+
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.machine.coordination import PIECE
+from replidict.machine.equality import canonical_key, canonical_keys
+from replidict.machine.key_map import KeyMap
+from replidict.machine.queue_operations import EntryWrite, next_entry
+from replidict.machine.queues import DIGITS, Series, is_numbered, key_of, text_bytes
+from replidict.machine.size.total import EXPIRY_BYTES, JOB_BYTES, KEY_BYTES
+from replidict.machine.transactions import incremented, planned
+from replidict.runtime.long_work import paced
+
+
+class _Cost(NamedTuple):
+    """What one key adds to the size."""
+
+    key: int
+    """The part that stays when the key gets another value."""
+    value: int
+    expires: bool
+
+    @property
+    def bytes(self) -> int:
+        return self.key + self.value + EXPIRY_BYTES * self.expires
+
+
+class Growth:
+    """Works out what an operation would do to the size if its conditions were met. This changes nothing."""
+
+    def __init__(self, keys: KeyMap) -> None:
+        self._keys, self._queues = keys, keys.coordination.queues
+        self._planned: dict[Hashable, _Cost | None] = {}  # None for a removed key
+        self._series: dict[str, Series] = {}
+        self._names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
+
+    def total(self) -> tuple[int, int]:
+        """Return the net growth, and how much of it is for the new ttls of existing keys."""
+        added = for_ttls = 0
+        for key, after in paced(self._planned.items()):
+            before = self._stored(key)
+            added += (after.bytes if after else 0) - (before.bytes if before else 0)
+            if before and after and after.expires and not before.expires:
+                for_ttls += EXPIRY_BYTES
+        return added, for_ttls
+
+    def plan(self, op: cmd.Operation, expires: bool = False) -> None:
+        """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""
+        match op:
+            case cmd.Fenced():
+                self.plan(op.operation)
+            case cmd.Expiring():
+                self.plan(op.operation, _expires(op))
+            case cmd.Put() | cmd.Add() | cmd.SetDefault() | cmd.CompareAndSet() | cmd.Replace():
+                self._store(canonical_key(op.key), op.key, op.value, expires)
+            case cmd.Update(items):
+                for key, (encoded, value) in zip(paced(canonical_keys(op.named_keys())), items, strict=True):
+                    self._store(key, encoded, value, False)
+            case cmd.Increment():
+                item = self._keys.items.get(key := canonical_key(op.key))
+                if isinstance(total := incremented(op, None if item is None else item.value), bytes):
+                    self._store(key, op.key, total, True if item is None and op.needs_time() else None)
+            case cmd.Expire() if op.ttl_ms is not None:
+                if cost := self._stored(key := canonical_key(op.key)):
+                    self._planned[key] = cost._replace(expires=True)
+            case cmd.Append() | cmd.PutJob():
+                self._add_entry(op, None)
+            case cmd.Transact():
+                self._transact(op)
+
+    def _transact(self, op: cmd.Transact) -> None:
+        steps = planned(op, self._keys.items)
+        if isinstance(steps, bytes):
+            return
+        for key, encoded, value, expiring, keeps in paced(steps):
+            if value is None:
+                self._planned[key] = None
+            else:
+                self._store(key, encoded, value, None if keeps else expiring is not None and _expires(expiring))
+        self._add_entries(write for write in paced(op.writes) if isinstance(write, EntryWrite))
+
+    def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
+        removals = PIECE  # as in `queue_operations.add_entries`
+        for write in writes:
+            if isinstance(write, cmd.Enqueue):
+                removals -= max(self._add_entry(write.operation, removals + 1) - 1, 0)
+                continue
+            key = key_of(write.prefix, write.number)
+            item, cost = self._keys.items.get(key), self._planned.get(key)
+            if cost and (item is None or item.position not in self._queues.jobs):
+                job = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
+                self._planned[key] = cost._replace(key=_key_bytes(encode_key(key)) + job)
+
+    def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
+        """Record a new job or stream entry. Returns how many old entries `keep` removes."""
+        is_job = isinstance(op, cmd.PutJob)
+        self._queues.check_kind(op.prefix, is_job)
+        unique = op.unique if isinstance(op, cmd.PutUniqueJob) else None
+        if unique is not None:
+            named = self._queues.named(op.prefix, unique)
+            if (op.prefix, unique) in self._names or (named is not None and self._present(key_of(op.prefix, named))):
+                return 0
+            self._names.add((op.prefix, unique))
+        series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
+        number, key = next_entry(self._keys, op.prefix, series, self._planned)
+        fixed = _key_bytes(encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
+        self._planned[key] = _Cost(fixed, len(op.value), False)
+        keep = op.keep if isinstance(op, cmd.Append) else None
+        self._series[op.prefix], beyond = series.with_last(number, keep, most_removed or number)
+        self._planned.update((key_of(op.prefix, each), None) for each in paced(beyond))
+        return len(beyond)
+
+    def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:
+        """Record a new value. If `expires` is None, the key keeps its ttl or lease."""
+        present = self._present(key)
+        if present is None:
+            becomes_job = type(key) is str and key[:-DIGITS] in self._queues.indexes and is_numbered(key)
+            present = _Cost(_key_bytes(encoded) + JOB_BYTES * becomes_job, 0, False)
+        self._planned[key] = _Cost(present.key, len(value), present.expires if expires is None else expires)
+
+    def _present(self, key: Hashable) -> _Cost | None:
+        return self._planned[key] if key in self._planned else self._stored(key)
+
+    def _stored(self, key: Hashable) -> _Cost | None:
+        item = self._keys.items.get(key)
+        if item is None:
+            return None
+        job = self._queues.jobs.get(item.position)
+        fixed = _key_bytes(item.key) + (0 if job is None else JOB_BYTES + job.text_bytes)
+        return _Cost(fixed, len(item.value), item.position in self._keys.coordination.leases.expiring)
+
+
+def _key_bytes(encoded: bytes) -> int:
+    return KEY_BYTES + 2 * len(encoded)  # as in `KeyMap.content_bytes`
+
+
+def _expires(op: cmd.Expiring) -> bool:
+    return op.ttl_ms is not None or op.lease is not None

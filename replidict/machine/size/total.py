@@ -1,0 +1,32 @@
+"""Computes the size of the dict from a few running totals.
+
+The size depends only on the state, so it is the same on every member and after a snapshot. Every node must use the same
+constants, so changing them needs a new feature level.
+"""
+
+from __future__ import annotations
+
+from replidict.machine.key_map import KeyMap
+
+KEY_BYTES = 300
+"""The memory that Python needs for a key and its value, apart from their content."""
+
+EXPIRY_BYTES = 500
+"""The further memory for a key with a ttl or a lease."""
+
+JOB_BYTES = 700
+"""The further memory for a job. It includes a row and a deadline, because any job may be given back with a delay."""
+
+SERIES_BYTES, INDEX_BYTES, SERIES_FREE_BYTES = 500, 900, 1024 * 1024
+"""The memory for a stream or queue, and the further memory for a queue. They outlive their entries, so only the total
+above `SERIES_FREE_BYTES` counts, and an empty dict normally has the size 0."""
+
+
+def size_of(keys: KeyMap) -> int:
+    """Return the size of the dict in bytes. Any thread may call this."""
+    size = keys.content_bytes + KEY_BYTES * len(keys.items) + EXPIRY_BYTES * len(keys.coordination.leases.expiring)
+    queues = keys.coordination.queues
+    if queues.series:
+        series = SERIES_BYTES * len(queues.series) + INDEX_BYTES * len(queues.indexes)
+        size += JOB_BYTES * len(queues.jobs) + queues.text_bytes + max(series - SERIES_FREE_BYTES, 0)
+    return size

@@ -1,0 +1,102 @@
+"""Divides a node's memory between the dict and the caches, and keeps the members' limits in the log.
+
+Rules:
+
+1. A member's limit is its `Options.max_dict_bytes`, or else a share of the memory that it may use. It tells its peers
+   in the report on its links.
+2. The leader appends the limits of all members whenever they differ from those in the state. An absent member keeps
+   its last limit until it is removed, because it must be able to come back and catch up.
+3. A member holds the dict twice while it installs a snapshot, so its share is less than half. A node without an address
+   never gets a snapshot.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from replidict.machine import commands as cmd
+from replidict.machine.size.total import size_of
+from replidict.options import NO_NETWORK, MiB, Options
+from replidict.raft.engine import Engine
+from replidict.runtime.logging_thread import Logger
+from replidict.storage.log import MEMORY_BYTES
+
+logger = Logger(__name__)
+
+RESERVE = 128 * MiB
+"""The memory that is set aside for the interpreter, the stacks of its threads, and the buffers for disk and network."""
+
+HISTORY_SHARE, LOG_SHARE = 1 / 16, 1 / 32
+"""The largest shares of the memory for the watch history, unless the program has changed `Options.history_bytes`, and
+for the log entries in memory."""
+
+SHARE, SHARE_ALONE = 0.45, 0.7
+"""The dict's share of the remaining memory, with and without an address (rule 3)."""
+
+LEAST_SHARE = 1 / 8
+"""The dict's share of all memory if there is too little for `RESERVE`."""
+
+WARN_AT, WARN_AGAIN_BELOW = 0.8, 0.7
+"""The node logs a warning when the dict reaches the first share of its limit, and again once it has been below the
+second."""
+
+
+def fitted(options: Options, memory: int, address: str) -> Options:
+    """Return the options with `history_bytes` and `max_dict_bytes` set for a node that may use `memory` bytes."""
+    if options.history_bytes == Options.history_bytes:
+        options = replace(options, history_bytes=min(options.history_bytes, int(memory * HISTORY_SHARE)))
+    if options.max_dict_bytes is not None:
+        return options
+    caches = min(options.history_bytes, memory * HISTORY_SHARE) + min(MEMORY_BYTES, memory * LOG_SHARE)
+    share = (memory - RESERVE - caches) * (SHARE_ALONE if address == NO_NETWORK else SHARE)
+    return replace(options, max_dict_bytes=min(int(max(share, memory * LEAST_SHARE)), 2**40 - 1))
+
+
+class LimitKeeper:
+    """Puts the members' limits into the log, and warns when the dict gets full. For the node's thread."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
+        self._has_warned = False
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the state could have this node's limit, but has another one."""
+        state, machine = self._engine.state, self._engine.machine
+        logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)
+        return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
+
+    def step(self) -> None:
+        """Propose the limits if they have changed (rule 2), and warn if the dict is nearly full."""
+        engine = self._engine
+        if engine.state.is_leader and engine.machine.level >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
+            self._propose()
+        if (limit := engine.machine.size_limit) is None:
+            return
+        size = size_of(engine.machine)
+        if size < WARN_AGAIN_BELOW * limit.bytes:
+            self._has_warned = False
+        elif size >= WARN_AT * limit.bytes and not self._has_warned:
+            self._has_warned = True
+            smallest = [engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]
+            logger.warning(
+                "%s: the dict is %d%% full, with %s of at most %s bytes. At 100%%, writes that make it larger raise "
+                "DictFull. Delete keys, or give more memory or a higher max_dict_bytes to %s",
+                engine.address, 100 * size // limit.bytes, f"{size:,}", f"{limit.bytes:,}",
+                "this node" if smallest == [NO_NETWORK] else ", ".join(smallest),
+            )  # fmt: skip
+
+    def _propose(self) -> None:
+        engine, state = self._engine, self._engine.state
+        term, known = self._proposed
+        if term != state.term:
+            if state.log.term_at(state.last_applied) != state.term:
+                return  # the log may have limits that are not applied yet
+            known = {} if engine.machine.size_limit is None else engine.machine.size_limit.members
+        said = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
+        said[state.address] = state.options.max_dict_bytes or 0
+        limits = {name: limit for name in sorted(state.members.all) if (limit := said.get(name, known.get(name)))}
+        if limits != known:
+            engine.propose(cmd.encode(cmd.SetLimits(limits)))
+        self._proposed = (state.term, limits)

@@ -1,0 +1,87 @@
+"""Finds out how much memory this process may use."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+UNUSED_ADDRESSES = 512 * 1024 * 1024
+"""The part of a limit on the address space that is assumed to hold no data, in bytes, but at most half of it. The C
+library reserves 64 MiB for each thread."""
+
+_LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
+
+
+def memory_limit() -> int | None:
+    """Return the smallest of the machine's memory and the limits on this process, in bytes, or None if none of them is
+    known. Swap doesn't count."""
+    return min((limit for limit in _limits() if limit > 0), default=None)
+
+
+def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
+    """Yield the memory limits of a process's control group and of its parents, for versions 1 and 2."""
+    try:
+        groups, mounts = (os.fsdecode((process / name).read_bytes()).splitlines() for name in ("cgroup", "mountinfo"))
+    except OSError:
+        return
+    paths = {}
+    for line in groups:
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers or "memory" in controllers.split(","):
+            paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for line in mounts:
+        where, _, what = (part.split() for part in line.partition(" - "))
+        if len(where) < 5 or not what or what[0] not in paths:
+            continue
+        # A container may see only its own group, mounted under a path that is not the one in `paths`.
+        kind, root, top = what[0], where[3], Path(where[4].replace("\\040", " "))
+        below = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
+        for group in (below, *below.parents):
+            for name in _LIMIT_FILES[kind]:
+                with suppress(OSError, ValueError):  # the file is absent, or says "max"
+                    yield int((top / group / name).read_text())
+
+
+if sys.platform == "win32":
+
+    def _limits() -> Iterator[int]:
+        import ctypes
+
+        kernel = ctypes.WinDLL("kernel32")
+        status = (ctypes.c_uint64 * 8)(64)  # MEMORYSTATUSEX, which begins with its own size
+        if kernel.GlobalMemoryStatusEx(status):
+            yield from (status[1], status[5])  # the physical memory and the address space
+
+        class JobLimits(ctypes.Structure):  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
+            _fields_ = (
+                ("times", ctypes.c_int64 * 2),
+                ("flags", ctypes.c_uint32),
+                ("others", ctypes.c_size_t * 4),
+                ("classes", ctypes.c_uint32 * 2),
+                ("io", ctypes.c_uint64 * 6),
+                ("process_limit", ctypes.c_size_t),
+                ("job_limit", ctypes.c_size_t),
+                ("peaks", ctypes.c_size_t * 2),
+            )
+
+        job, extended_limits = JobLimits(), 9
+        if kernel.QueryInformationJobObject(None, extended_limits, ctypes.byref(job), ctypes.sizeof(job), None):
+            yield from (
+                limit for flag, limit in ((0x100, job.process_limit), (0x200, job.job_limit)) if job.flags & flag
+            )
+
+else:
+    import resource
+
+    def _limits() -> Iterator[int]:
+        with suppress(OSError, ValueError):
+            yield os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        yield from cgroup_limits()
+        data, addresses = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS))
+        if data != resource.RLIM_INFINITY:
+            yield data
+        if addresses != resource.RLIM_INFINITY:
+            yield max(addresses - UNUSED_ADDRESSES, addresses // 2)

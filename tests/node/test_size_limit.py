@@ -1,0 +1,121 @@
+"""The limit on the size of the dict: where it comes from, and what programs see when it is reached."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from replidict import DictFull, NotCommitted, Options
+from replidict.node.size_limit import fitted
+from replidict.options import NO_NETWORK, MiB
+from replidict.server import node_runner
+from replidict.testing.cluster import QUICK, free_addresses
+from tests.support.clusters import EACH_COPY, Dict, alone, node_of, open_member, wait_until
+
+SMALL = Options(max_dict_bytes=10_000)
+
+
+@pytest.mark.parametrize("kind", EACH_COPY)
+def test_a_full_dict_refuses_only_to_grow(tmp_path: Path, kind: str) -> None:
+    """Locks, overwrites and jobs go on, the status shows the size at once, and finishing a job makes room."""
+    with alone(tmp_path, kind, options=SMALL) as d:
+        jobs = d.queue("jobs/")
+        jobs.put(b"x" * 4000)
+        d["a"] = b"x" * 4000
+        status = d.status()
+        assert (9000 < status.dict_bytes < 10_000, status.max_dict_bytes) == (True, 10_000)
+        with pytest.raises(DictFull, match=r"is full.* 9,... of at most 10,000 bytes.*Delete keys") as refused:
+            d.update({"a": b"x" * 4100, "b": b"x" * 1000})
+        assert isinstance(refused.value, NotCommitted)
+        with d.lock("lock"):
+            d.set("a", b"y" * 4000, ttl=1000)
+        with pytest.raises(DictFull), jobs.get(timeout=60):
+            d["b"] = b"x" * 1000
+        with jobs.get(timeout=60):
+            pass
+        d["b"] = b"x" * 1000
+        assert dict(d) == {"a": b"y" * 4000, "b": b"x" * 1000}
+
+
+def test_a_split_update_says_how_far_it_got(tmp_path: Path) -> None:
+    """Its error stays `DictFull`, because calling it again would not help."""
+    options = replace(SMALL, max_command_bytes=3000)
+    with Dict(tmp_path, options=options) as d, pytest.raises(DictFull, match=r"; .*\b4\b"):
+        d.update(dict.fromkeys("abcdef", b"x" * 2000))
+
+
+def test_a_dict_that_is_too_large_opens(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """It can shrink, and the log says that it is full. Opened with a higher limit, it grows again."""
+    with Dict(tmp_path) as d:
+        d.update(dict.fromkeys("abc", b"x" * 10_000))
+    with Dict(tmp_path, options=SMALL) as d:
+        assert (len(d), d.status().max_dict_bytes) == (3, 10_000)
+        with pytest.raises(DictFull):
+            d.increment("n")
+        wait_until(lambda: "the dict is 309% full" in caplog.text, "the warning")
+        d["a"] = b"x" * 9000
+        del d["b"]
+    with Dict(tmp_path, options=Options(max_dict_bytes=50_000)) as d:
+        assert d.increment("n") == 1
+
+
+def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """It warns again only after the dict has been clearly smaller."""
+    with Dict(tmp_path, options=SMALL) as d:
+        for percent in (79, 81, 79, 82, 60, 83):
+            d["a"] = b"x" * (percent * 100 - 300)
+            for _ in range(2):  # each call is followed by a full step
+                node_of(d).call(lambda: None).wait(60)
+        wait_until(lambda: "83% full" in caplog.text, "the last warning")
+    assert re.findall(r"the dict is (\d+)% full", caplog.text) == ["81", "83"]
+
+
+def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds for memory and for explicit limits, and while the member is away. The limit follows when the member
+    is restarted, and when it is removed."""
+    addresses = free_addresses(3)
+
+    def start(number: int, memory: int, most: int | None = None) -> Dict:
+        monkeypatch.setattr(node_runner, "memory_limit", lambda: memory * MiB)
+        options = replace(QUICK, max_dict_bytes=most)
+        return stack.enter_context(open_member(tmp_path, addresses, number, options=options))
+
+    def default(memory: int) -> int | None:
+        return fitted(QUICK, memory * MiB, addresses[0]).max_dict_bytes
+
+    def expect(most: int | None) -> None:
+        wait_until(lambda: one.status().max_dict_bytes == two.status().max_dict_bytes == most, f"a limit of {most}")
+
+    with ExitStack() as stack:
+        one, two, small = start(0, 4000), start(1, 4000, 10**9), start(2, 500)
+        expect(default(500))
+        small.close()
+        small = start(2, 900)
+        expect(default(900))
+        small.close()
+        two.close()
+        two = start(1, 4000, 10**9)
+        two["after an election"] = one["after an election"] = 1
+        expect(default(900))
+        one.remove_peer(addresses[2])
+        expect(10**9)
+
+
+@pytest.mark.parametrize(
+    ("memory", "member", "single"),
+    [(128, 16, 16), (256, 46, 72), (512, 151, 235), (1024, 360, 560), (8192, 3585, 5577)],
+)
+def test_the_default_limit(memory: int, member: int, single: int) -> None:
+    """These are the figures in the documentation, in MiB."""
+    limits = [fitted(Options(), memory * MiB, address).max_dict_bytes or 0 for address in ("a:1", NO_NETWORK)]
+    assert [limit // MiB for limit in limits] == [member, single]
+
+
+def test_little_memory_shrinks_only_the_default_history() -> None:
+    """A program that has chosen `history_bytes` keeps it."""
+    assert fitted(Options(), 256 * MiB, NO_NETWORK).history_bytes == 16 * MiB
+    assert fitted(Options(history_bytes=100 * MiB), 256 * MiB, NO_NETWORK).history_bytes == 100 * MiB

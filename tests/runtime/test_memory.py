@@ -1,0 +1,58 @@
+"""Finding out how much memory a process may use."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from replidict.runtime.memory import cgroup_limits, memory_limit
+
+V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw"
+V1_FILE = "memory.limit_in_bytes"
+
+
+@pytest.mark.parametrize(
+    ("groups", "root", "kind", "files", "expected"),
+    [
+        ("0::/", "/", V2, {"memory.max": "500"}, [500]),
+        ("0::/a/b", "/", V2, {"a/b/memory.max": "max", "a/memory.max": "500", "c/memory.max": "1"}, [500]),
+        ("0::/a", "/", V2, {"a/memory.max": "500", "a/memory.high": "400"}, [500, 400]),
+        ("0::/../elsewhere", "/../elsewhere", V2, {"memory.max": "500"}, [500]),
+        ("3:cpu:/x\n2:memory:/a/b\n0::/", "/", V1, {f"a/b/{V1_FILE}": "9", V1_FILE: "7"}, [9, 7]),
+        ("2:memory:/docker/id", "/docker/id", V1, {V1_FILE: "500"}, [500]),
+        ("2:memory:/", "/docker/id", V1, {V1_FILE: "500"}, [500]),
+        ("0::/a", "/", "tmpfs tmpfs rw", {"a/memory.max": "500"}, []),
+    ],
+)  # fmt: skip
+def test_control_groups(
+    tmp_path: Path, groups: str, root: str, kind: str, files: dict[str, str], expected: list[int]
+) -> None:
+    """The limits of the process's own group and of its parents count, on a host and in a container."""
+    top = tmp_path / "the groups"
+    for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text(text + "\n")
+    mounted = top.as_posix().replace(" ", "\\040")
+    (tmp_path / "cgroup").write_text(groups + "\n")
+    (tmp_path / "mountinfo").write_text(f"nonsense\n30 22 0:26 {root} {mounted} rw shared:4 - {kind}\n")
+    assert [*cgroup_limits(tmp_path)] == expected
+
+
+def test_without_control_groups(tmp_path: Path) -> None:
+    """The machine's memory is known on every system."""
+    assert [*cgroup_limits(tmp_path)] == []
+    assert 2**27 < (memory_limit() or 0) < 2**50
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse or ignore these limits")
+@pytest.mark.parametrize(("kind", "expected"), [("RLIMIT_DATA", 400), ("RLIMIT_AS", 200)])
+def test_resource_limits(kind: str, expected: int) -> None:
+    """Only a part of the address space can hold data."""
+    program = (
+        "import resource; from replidict.runtime.memory import memory_limit; "
+        f"resource.setrlimit(resource.{kind}, (400 << 20, 400 << 20)); print(memory_limit() >> 20)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == f"{expected}\n"
