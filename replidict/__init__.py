@@ -37,7 +37,7 @@ from replidict.errors import (
 from replidict.machine.codec import Codec
 from replidict.options import Options
 from replidict.security import TLS
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, Status, TokenInfo
 from replidict.storage.backup import Backup
 from replidict.version import __version__
 
@@ -84,6 +84,7 @@ __all__ = [
     "Stream",
     "SubDict",
     "TLS",
+    "TokenInfo",
     "Transaction",
     "TransactionConflict",
     "Versioned",

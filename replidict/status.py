@@ -1,4 +1,4 @@
-"""`Status`, `Member` and `LockInfo`: what a node reports about itself, the members and the locks."""
+"""`Status`, `Member`, `LockInfo` and `TokenInfo`: what a node reports about itself, members, locks and tokens."""
 
 from __future__ import annotations
 
@@ -206,6 +206,29 @@ class Status:
     max_dict_bytes: int | None = None
     """The limit on `dict_bytes`, beyond which writes raise `DictFull`: see `Options.max_dict_bytes`. None until a new
     cluster has elected a leader, and while the feature level is below 5."""
+
+
+@dataclass(frozen=True)
+class TokenInfo:
+    """An access token, without the token itself. Returned by `ReplicatedDict.tokens`.
+
+    Example:
+        >>> token = d.create_token("billing", read=["flags/"], write=["billing/"])
+        >>> d.tokens()
+        (TokenInfo(name='billing', read=('flags/',), write=('billing/',), ttl=None),)
+    """
+
+    name: str
+    """The name of the token, which errors and the log use."""
+
+    read: tuple[str, ...]
+    """The prefixes that were given as `read`."""
+
+    write: tuple[str, ...]
+    """The prefixes that were given as `write`. The token may also read them."""
+
+    ttl: float | None
+    """Seconds until the token expires, or None if it never does."""
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,8 @@ from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
+from replidict.machine.access.rights import Touch
+from replidict.operations import tokens
 from replidict.operations.answers import asking
 from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.keyspace import warn_of_pattern
@@ -50,7 +52,7 @@ from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, Status, TokenInfo
 from replidict.storage.backup import Backup
 
 if TYPE_CHECKING:
@@ -271,7 +273,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         await self._catch_up(False, None, None)
         if core.copy.lacks_data:
             await self._driver.run(Waiter.until_it_has_data, core.timeout)
-        if core.copy.copies(core.keyspace.prefix):
+        if core.copy.lists(core.keyspace.prefix):
             return await in_thread(self.sync.snapshot)
         answer = await self._driver.run(asking, core.keyspace.query_for_all(), core.timeout)  # this can be cancelled
         return await in_thread(lambda: self.sync._decoded(core.keyspace.items_in(answer)))
@@ -817,13 +819,38 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         check_takes(work, "run_as_leader", "held")
         if self._core.copy.failure is not None:
             raise_copy(self._core.copy.failure)
-        return Leadership(self._driver, lock_spec(name, ttl, False, info), work)
+        spec = lock_spec(name, ttl, False, info)
+        self._core.copy.check_access(Touch("lock", spec.name))
+        return Leadership(self._driver, spec, work)
 
     def leader(self, name: str) -> LockInfo | None:
         """Return the leader of `name` according to this node's copy, or None if there is none."""
         return self._local.leader(name)
 
     # -- the node and its cluster -------------------------------------------------------------------------------------
+
+    async def create_token(
+        self,
+        name: str,
+        *,
+        read: str | Iterable[str] = (),
+        write: str | Iterable[str] = (),
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> str:
+        """Create an access token, and return it. See `ReplicatedDict.create_token`."""
+        core = self._core
+        return await self._driver.run(
+            tokens.create, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix
+        )
+
+    async def tokens(self, *, timeout: Seconds | None = None) -> tuple[TokenInfo, ...]:
+        """Return all valid access tokens, sorted by name. See `ReplicatedDict.tokens`."""
+        return await self._driver.run(tokens.listed, self._core.seconds(timeout))
+
+    async def revoke_token(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Revoke an access token, and return whether there was one. See `ReplicatedDict.revoke_token`."""
+        return await self._driver.run(tokens.revoke, name, self._core.seconds(timeout))
 
     async def members(self) -> tuple[Member, ...]:
         """Return the members of the cluster. See `ReplicatedDict.members`.

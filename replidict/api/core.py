@@ -27,6 +27,7 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import seconds_of, text_of
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import Operations
+from replidict.operations.token_answers import check_query
 from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
 from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -198,14 +199,16 @@ class DictCore(Generic[K, V]):
 
     def without_waiting(self) -> DictCore[K, V]:
         """Return a core for an event loop: its plain reads raise an error if they would need the node."""
-        return self.view(self.keyspace.asking_with(_refuse), self.codec)
+        return self.view(self.keyspace.asking_with(partial(_refuse, self.copy)), self.codec)
 
     def lock_infos(self, name: str | None = None, seconds: float | None = None) -> tuple[LockInfo, ...]:
         """Return the holders of one lock, or of all locks. `seconds` defaults to the dict's timeout."""
         return infos_of(self.keyspace.ask(queries.Holders(name), seconds).holders, self.copy.cluster_clock.now())
 
 
-def _refuse(query: queries.Query, seconds: float | None = None) -> NoReturn:
+def _refuse(copy: DictCopy, query: queries.Query, seconds: float | None = None) -> NoReturn:
+    if copy.access is not None:
+        check_query(copy.access, query)
     if isinstance(query, queries.Find) and query.keys:
         what = f"the key {brief(decode_key(query.keys[0]))} is not copied"
         instead = "use `await a.get(key)`, `await a.versioned(key)` or `await a.transact(function)`"

@@ -24,7 +24,7 @@ from replidict.api.core import DictCore, Unpicklable, V
 from replidict.copy.calls import Prepared, rounded, why_unanswered
 from replidict.copy.dict_copy import OF_PARENT
 from replidict.copy.leases import HeldLease
-from replidict.copy.proposals import Write, result_of
+from replidict.copy.proposals import Write, refusal_in, result_of
 from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import (
@@ -166,6 +166,8 @@ class _Keeper:
         def answered() -> None:
             if isinstance(write.error, NotCommitted):  # after any other error, `lost` is called
                 self._refused(write.error, len(self._updates))
+            elif isinstance(write.result, str):
+                self._refused(refusal_in(write.result), len(self._updates))
 
         def lost(why: str) -> None:
             if lease is not None and lease is self._stored_with and lease.expired:

@@ -36,8 +36,10 @@ from replidict.errors import (
     brief,
     raise_copy,
 )
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
+from replidict.operations import tokens
 from replidict.operations.arguments import (
     HAND_OVER,
     addresses_of,
@@ -71,7 +73,7 @@ from replidict.runtime.paths import expand_home
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, Status, TokenInfo
 from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
 from replidict.storage.snapshot import restore
@@ -298,7 +300,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
             tls: This process's certificate, which may be for any name, and the cluster's CA.
             secret: The cluster's secret. Of a list, the first is used.
-            token: An access token from `create_token`, instead of `tls` or `secret`.
+            token: An access token from `create_token`, instead of `tls` or `secret`. Calls outside its prefixes raise
+                `AccessDenied`, and listings, watches and the copy have only what it may read.
             insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
             codec: Encodes and decodes values, as for the constructor.
             copy: Which keys this process keeps in memory, as for the constructor.
@@ -1849,6 +1852,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             raise_copy(self._core.copy.failure)
         spec = lock_spec(name, ttl, False, info)
         self._core.await_loaded()
+        self._core.copy.check_access(Touch("lock", spec.name))
         return Leadership(self._core, spec, work)
 
     def leader(self, name: str) -> LockInfo | None:
@@ -1958,6 +1962,88 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_plain(callback, "on_stop", HAND_OVER)
         check_takes(callback, "on_stop", "error")
         self._runner.stop_callbacks.add(callback)
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def create_token(
+        self,
+        name: str,
+        *,
+        read: str | Iterable[str] = (),
+        write: str | Iterable[str] = (),
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> str:
+        """Create an access token, with which a program can `connect` and use only some prefixes.
+
+        A prefix covers the keys, queues, streams and lock names that begin with it. `""` covers everything, including
+        keys that are not str. On a sub-dict, the prefixes are under that of the sub-dict.
+
+        Args:
+            name: A name for the token. Errors and the log show this name, never the token.
+            read: One or more prefixes that the token may read.
+            write: One or more prefixes that the token may read and write.
+            ttl: Seconds until the token expires. None means never.
+            timeout: Seconds to wait for the write. None means the dict's timeout.
+
+        Returns:
+            The token. The cluster doesn't store it, so it can't be shown again.
+
+        Raises:
+            ValueError: The name is taken, or an argument is invalid.
+            AccessDenied: This dict was itself connected with a token.
+            NotCommitted: No token was created.
+            OutcomeUnknown: The token may have been created, but nobody has it. Revoke it, and try again.
+
+        Example:
+            >>> token = d.create_token("billing", read=["flags/"], write=["billing/", "mail/"])
+            >>> [info.name for info in d.tokens()]
+            ['billing']
+        """
+        core = self._core
+        return core.run(tokens.create, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix)
+
+    def tokens(self, *, timeout: Seconds | None = None) -> tuple[TokenInfo, ...]:
+        """Return all valid access tokens, sorted by name. This is a linearizable read.
+
+        Args:
+            timeout: Seconds to wait for a majority. None means the dict's timeout.
+
+        Raises:
+            AccessDenied: This dict was connected with a token.
+            ReadTimeout: No majority answered in time.
+
+        Example:
+            >>> token = d.create_token("ci", write="builds/", ttl=3600)
+            >>> d.tokens()[0].write
+            ('builds/',)
+        """
+        return self._core.run(tokens.listed, self._core.seconds(timeout))
+
+    def revoke_token(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Revoke an access token.
+
+        No write with the token is applied after this call has returned. The programs that use it stop with
+        `AccessDenied` as soon as their node has learned of this. Their leases, locks and jobs end when their ttl is
+        over, but after ten seconds at the latest.
+
+        Args:
+            name: The name of the token.
+            timeout: Seconds to wait for the write. None means the dict's timeout.
+
+        Returns:
+            Whether there was such a token.
+
+        Raises:
+            AccessDenied: This dict was connected with a token.
+            NotCommitted, OutcomeUnknown: As for `set`.
+
+        Example:
+            >>> token = d.create_token("ci", write="builds/")
+            >>> d.revoke_token("ci"), d.revoke_token("ci")
+            (True, False)
+        """
+        return self._core.run(tokens.revoke, name, self._core.seconds(timeout))
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 

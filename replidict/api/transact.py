@@ -26,11 +26,11 @@ from replidict.api.locks import Held, acquire, withdraw
 from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
 from replidict.copy.calls import NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.effects import TRANSACT_LOCK
 from replidict.copy.locks import LockSpec
 from replidict.copy.waiting import Steps, Waiter, on_write
 from replidict.errors import brief
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import TRANSACT_LOCK, Touch, lock_of
 from replidict.machine.locks import EXCLUSIVE
 from replidict.operations.arguments import warn_caller
 from replidict.operations.read_set import Changed
@@ -53,11 +53,6 @@ value saves messages, because handing the lock over within a process needs no ne
 
 WHOLE = TRANSACT_LOCK
 """The name of the lock for transactions that depend on the whole dict."""
-
-
-def lock_of(key: Hashable) -> str:
-    """Return the name of the lock for a key. Long keys are truncated, so two keys may share a lock."""
-    return f"{WHOLE} {key[:60]!r}" if isinstance(key, str) else f"{WHOLE} {brief(key)}"
 
 
 class Body:
@@ -227,7 +222,8 @@ class Attempts:
             within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
             raise conflict(keys, f"so it was in all {self._runs} attempts{within}, and nothing was written")
         if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
-            self._wanted.update(map(lock_of, keys) if keys else [WHOLE])
+            access, names = self._copy.access, map(lock_of, keys) if keys else [WHOLE]
+            self._wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
         self._runs += 1
         self._conflict = keys
         if not self._queues or not self._wanted:

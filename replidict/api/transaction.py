@@ -31,6 +31,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
@@ -496,7 +497,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     @override
     def __len__(self) -> int:
         self._state.check_open()
-        if self._prefix or self._reads.copy_with("") is not None:
+        if self._prefix or self._reads.copy_with("") is not None or not self._state.copy.reads_all:
             return len(self._snapshot())
         return self._reads.count({key: mine.value is not None for key, mine in self._own.items()})
 
@@ -757,6 +758,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         Raises:
             ReplidictError: The transaction has ended.
         """
+        self._keyspace.check_access(Touch("prefix", self._prefix))
         for key in list(self):
             del self[key]
         self._state.cleared = True

@@ -57,6 +57,7 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.Clear: "clear",
     cmd.CloseSession: "close session {session}",
     cmd.CompareAndSet: "compare_and_set {key} from {expected} = {value}",
+    cmd.CreateToken: "create the token {name}",
     cmd.Delete: "delete {key}",
     cmd.DeletePrefix: "clear {prefix}",
     cmd.DestroyEntries: "destroy entries under {prefix}",
@@ -74,11 +75,13 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.Put: "set {key} = {value}",
     cmd.PutJob: "put into {prefix} {value}",
     cmd.PutUniqueJob: "put into {prefix} {value} as {unique}",
+    cmd.RefusedWrite: "refused: {result}",
     cmd.ReleaseLock: "release {name} of request {request}",
     cmd.Remove: "pop {key} if at revision {revision}",
     cmd.RenewLeases: "renew leases {leases}",
     cmd.Replace: "replace {key} = {value} if at revision {revision}",
     cmd.RetryJob: "retry job {number} of {prefix}",
+    cmd.RevokeToken: "revoke the token {name}",
     cmd.Rewrite: "rewrite {key} = {value}",
     cmd.SetDefault: "setdefault {key} = {value}",
     cmd.StartJob: "start the job of request {request}",
@@ -125,6 +128,8 @@ def _operation(operation: cmd.Operation | cmd.Write) -> str:
         case cmd.Expiring(operation=inner, ttl_ms=ttl_ms, lease=lease):
             for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
             return _operation(inner) + for_how_long + ("" if lease is None else f" with lease {lease}")
+        case cmd.AsToken(operation=acted):
+            return f"{_operation(acted)} for a token"
         case cmd.Enqueue(operation=entry):
             return _operation(entry)
         case cmd.Fenced(name=name, token=token, operation=inner):

@@ -29,6 +29,7 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
+from replidict.machine.access.rights import Access, Touch
 from replidict.machine.outcomes import Changes, Item, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
@@ -99,11 +100,16 @@ class DictCopy(ABC):
     """The clock that callers use for their timeouts, in seconds."""
 
     prefixes: tuple[str, ...] | None = None
-    """The prefixes of the keys that this copy has, or None if it has all keys. Until the copy is readable, they may
-    still change to None (see `PartialCopy`)."""
+    """The prefixes of the keys that this copy has, or None if it has the whole state. "" includes the keys that are not
+    str, and only a process with a token has that. Until the copy is readable, the prefixes may still change (see
+    `PartialCopy`)."""
 
     may_be_partial = False
     """Whether `prefixes` is ever anything but None."""
+
+    access: Access | None = None
+    """What the token of this process allows, or None if it has none. Valid once the copy may be read. The node enforces
+    it, so this only serves to raise errors early."""
 
     timeout = 10.0
     """How long a plain read waits for the copy to become readable, in seconds."""
@@ -265,7 +271,24 @@ class DictCopy(ABC):
     def copies(self, text: object) -> bool:
         """Whether this copy has the given key if it exists, or all keys with the given prefix."""
         prefixes = self.prefixes
-        return prefixes is None or (isinstance(text, str) and text.startswith(prefixes))
+        return prefixes is None or (text.startswith(prefixes) if isinstance(text, str) else "" in prefixes)
+
+    def lists(self, prefix: str) -> bool:
+        """Whether this copy has all keys with the given prefix that this process may read."""
+        if self.copies(prefix):
+            return True
+        access = self.access
+        return access is not None and not access.reads_all and all(map(self.copies, access.visible(prefix)))
+
+    @property
+    def reads_all(self) -> bool:
+        """Whether this process may read all keys."""
+        return self.access is None or self.access.reads_all
+
+    def check_access(self, touch: Touch) -> None:
+        """Raise `AccessDenied` if this process has a token that doesn't allow this."""
+        if self.access is not None:
+            self.access.check(touch)
 
     def is_fully_labelled(self) -> bool:
         """Whether every value of a custom codec has a label (see `machine.custom_codec`)."""

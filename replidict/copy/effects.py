@@ -10,12 +10,10 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.locks import Ticket
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.machine.queues import JobRecord, Series
-
-TRANSACT_LOCK = "replidict.transact"
-"""The names of the locks that `transact` takes begin with this. The prefix avoids clashes with the program's locks."""
 
 
 class Row(Item, frozen=True, gc=False, array_like=True, tag=1):
@@ -116,6 +114,7 @@ class Answer(_Effect, frozen=True, tag=9):
     holders: list[Holder] = []
     error: tuple[str, str, list[int]] | None = None
     """The error that the query has raised, as `failures.pack` describes it, or None."""
+    tokens: list[TokenRecord] = []
 
 
 class Page(_Effect, frozen=True, tag=10):

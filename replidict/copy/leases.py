@@ -30,7 +30,7 @@ from math import ceil, inf
 from typing import TypeAlias
 
 from replidict.copy.interfaces import Consensus
-from replidict.copy.proposals import Proposals, Write, result_of
+from replidict.copy.proposals import Proposals, Write, refusal_in, result_of
 from replidict.errors import ClosedError, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.coordination import PIECE
@@ -88,6 +88,8 @@ class HeldLease:
         self.lost = SetOnce()
         self.why = ""
         """Why the lease was lost, or an empty str. This is set right before `lost`."""
+        self.refusal: ReplidictError | None = None
+        """Why the cluster has refused to grant the lease, if it has."""
         self.expired = False
         """Whether the lease was lost without this process having ended it."""
         self.on_acknowledged: Callable[[], object] = do_nothing
@@ -152,6 +154,10 @@ class HeldLeases:
         def answered() -> None:
             if write.error is None and write.result is True:
                 self.acknowledged(lease, sent)
+            elif write.error is None and isinstance(write.result, str):
+                lease.refusal = refusal_in(write.result)
+                lease.users.clear()
+                self._forget(lease, str(lease.refusal))
             elif isinstance(write.error, NotCommitted):
                 lease.users.clear()  # don't notify the users: a lock request reports this error itself
                 self._forget(lease, str(write.error))

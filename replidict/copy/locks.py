@@ -402,7 +402,9 @@ class LockRequests:
         try:
             result = result_of(write)
         except ReplidictError as error:
-            if isinstance(error, LeaseLost):
+            if request.lease.refusal is not None:
+                request.error = request.lease.refusal
+            elif isinstance(error, LeaseLost):
                 self._leases.expire(request.lease, "according to the log, it has ended")
             elif isinstance(error, OutcomeUnknown):
                 self.withdraw(request)

@@ -30,6 +30,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
+from sys import maxsize
 from typing import get_args
 
 import msgspec
@@ -37,6 +38,7 @@ import msgspec
 from replidict.copy.interfaces import Consensus, Level
 from replidict.copy.statistics import Statistics
 from replidict.errors import (
+    AccessDenied,
     DictFull,
     DiskFull,
     EncodingError,
@@ -58,6 +60,9 @@ from replidict.runtime.threads import Latch
 WINDOW = 4
 """The maximum number of batches in flight."""
 
+TOKEN_BATCH_WRITES = 10_000
+"""The maximum number of writes in a batch of a process with an access token."""
+
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
 
@@ -72,7 +77,9 @@ for that long."""
 LARGE_RESULT = 64 * 1024
 """Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
 
-REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in (LeaseLost, LockLost)}
+REFUSALS: dict[str, type[ReplidictError]] = {
+    error.__name__: error for error in (AccessDenied, LeaseLost, LockLost, NotCommitted)
+}
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
 
 MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
@@ -118,13 +125,18 @@ def result_of(answered: Write) -> cmd.Result:
     if answered.error is not None:
         raise_copy(answered.error)
     if isinstance(answered.result, str):
-        name, _, why = answered.result.partition(": ")
-        if name == DictFull.__name__:
-            raise DictFull(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
-        if name in REFUSALS:
-            raise REFUSALS[name](f"{why}: this write changed nothing")
-        raise ReplidictError(f"this write could not be performed, and changed nothing: {answered.result}")
+        raise refusal_in(answered.result)
     return answered.result if answered.before is None else answered.before.result
+
+
+def refusal_in(result: str) -> ReplidictError:
+    """Return the error for an operation that the state machine has refused."""
+    name, _, why = result.partition(": ")
+    if name == DictFull.__name__:
+        return DictFull(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
+    if name in REFUSALS:
+        return REFUSALS[name](f"{why}: this write changed nothing")
+    return ReplidictError(f"this write could not be performed, and changed nothing: {result}")
 
 
 def _too_large(size: int) -> str:
@@ -164,6 +176,8 @@ class Proposals:
         self._had_values = False  # whether any result has contained a value
         self._snapshots = 0
         self._failure: ReplidictError | None = None
+        self.most_writes = maxsize
+        """The maximum number of writes in a batch."""
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
@@ -359,7 +373,7 @@ class Proposals:
         """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
-        size = level = 0
+        size, level, most_bytes = 0, 0, self._options.max_command_bytes
         while self._queue:
             try:
                 write = self._queue.popleft()
@@ -371,7 +385,7 @@ class Proposals:
             if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
                 self._refuse([write], NotCommitted(why))
                 continue
-            if too_new or (writes and size + write.size > self._options.max_command_bytes):
+            if too_new or (writes and (size + write.size > most_bytes or len(writes) >= self.most_writes)):
                 self._queue.appendleft(write)
                 break
             write.sent = True
@@ -458,7 +472,7 @@ class Proposals:
         if results is Refusal.GAP:
             batch.sent_by, self.waiting = None, True
         elif results is Refusal.NO_SESSION:
-            self._session_ended()
+            self.on_session_ended()
         elif isinstance(results, Refusal):
             del self._in_flight[outcome.sequence]
             self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
@@ -481,8 +495,8 @@ class Proposals:
                 write.result, write.answered = result, True
                 write.done()
 
-    def _session_ended(self) -> None:
-        """Start a new session after the current one has been evicted as the least recently used.
+    def on_session_ended(self) -> None:
+        """Start a new session after the current one has been closed, for instance as the least recently used.
 
         If this node has not installed a snapshot since it first sent a batch, it has seen every log entry since then.
         So if the batch has no answer, it was not applied and never will be, and its writes are sent again in the new

@@ -108,7 +108,13 @@ class Jobs(_Query, frozen=True, tag=9):
     values: bool = True
 
 
-Query: TypeAlias = Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs
+class Tokens(_Query, frozen=True, tag=10):
+    """List the valid access `tokens`, or only the one with this id."""
+
+    token_id: str | None = None
+
+
+Query: TypeAlias = Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens
 
 
 def check_texts(query: Query) -> None:

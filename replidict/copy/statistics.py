@@ -132,7 +132,8 @@ class Statistics:
         if times:
             took = self._current(self._clock()).took
             for step, writes in times.items():
-                took[step] = took.get(step, 0) + writes
+                if abs(step) <= 64 * _STEPS and 0 < writes < 2**32:  # a token's holder may send anything
+                    took[step] = took.get(step, 0) + writes
 
     def _current(self, now: float) -> _Interval:
         number = int(now / INTERVAL)

@@ -82,22 +82,27 @@ class Deadlines:
 
 
 class ClusterClock:
-    """The cluster's time in milliseconds, and the deadlines of keys, leases and jobs."""
+    """The cluster's time in milliseconds, and the deadlines of keys, leases, jobs and tokens."""
 
     def __init__(self) -> None:
         self.now = 0
         self.deadlines: set[str] = set()
         """The kinds of object that have deadlines. Any thread may check whether it is empty."""
         self.keys, self.leases, self.jobs = (Deadlines(kind, self.deadlines) for kind in ("keys", "leases", "jobs"))
+        self.tokens = Deadlines("tokens", self.deadlines)
+
+    @property
+    def _earliest(self) -> int:
+        return min(self.keys.earliest, self.leases.earliest, self.jobs.earliest, self.tokens.earliest)
 
     @property
     def next_deadline(self) -> int | None:
         """The earliest deadline, or None."""
-        return min(self.keys.earliest, self.leases.earliest, self.jobs.earliest) if self.deadlines else None
+        return self._earliest if self.deadlines else None
 
     def is_due(self, milliseconds: int) -> bool:
         """Whether there is a deadline at or before this time. Thread-safe."""
-        return min(self.keys.earliest, self.leases.earliest, self.jobs.earliest) <= milliseconds
+        return self._earliest <= milliseconds
 
     def is_open(self, lease: int) -> bool:
         """Whether this lease exists, and the clock has not reached its deadline. Thread-safe."""

@@ -607,6 +607,40 @@ class BreakLock(_Operation, frozen=True, tag=19):
     token: int
 
 
+class CreateToken(_Operation, frozen=True, tag=70):
+    """Add an access token, which expires after `ttl_ms` milliseconds. Returns False if its name or id is taken."""
+
+    level: ClassVar[int] = 5
+    name: str
+    id: str
+    verifier: bytes
+    read: tuple[str, ...]
+    write: tuple[str, ...]
+    ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class RevokeToken(_Operation, frozen=True, tag=71):
+    """Remove an access token, and close its sessions. Returns whether there was such a token."""
+
+    level: ClassVar[int] = 5
+    name: str
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class RefusedWrite(_Operation, frozen=True, tag=73):
+    """Takes the place of an operation that a node has refused to a token's holder. Returns `result`."""
+
+    level: ClassVar[int] = 5
+    result: str
+
+
 class CloseSession(_Operation, frozen=True, tag=64):
     """Forget a session and its results, because its process has ended. Result: whether it was open."""
 
@@ -614,7 +648,7 @@ class CloseSession(_Operation, frozen=True, tag=64):
     session: int
 
 
-Operation: TypeAlias = (
+OwnOperation: TypeAlias = (
     Put
     | Add
     | SetDefault
@@ -630,6 +664,9 @@ Operation: TypeAlias = (
     | TransactUnder
     | Expiring
     | Fenced
+    | CreateToken
+    | RevokeToken
+    | RefusedWrite
     | Expire
     | OpenLease
     | RenewLeases
@@ -656,6 +693,35 @@ Operation: TypeAlias = (
     | DestroyEntries
     | CloseSession
 )
+"""The operations that a process makes in its own name."""
+
+
+class AsToken(_Operation, frozen=True, tag=72):
+    """An operation that a trusted process makes for the holder of the access token with this id. Returns its result.
+    Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
+
+    level: ClassVar[int] = 5
+    token_id: str
+    operation: OwnOperation
+
+    @override
+    def needed_level(self) -> int:
+        return max(self.level, self.operation.needed_level())
+
+    @override
+    def needs_time(self) -> bool:
+        return self.operation.needs_time()
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return self.operation.named_keys()
+
+
+Operation: TypeAlias = OwnOperation | AsToken
 
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 """The result of one operation. A str means that the operation was refused, and has the form
@@ -681,6 +747,13 @@ class OpenSession(_Command, frozen=True, tag=2):
     session by the nonce."""
 
     nonce: bytes
+
+
+class OpenTokenSession(OpenSession, frozen=True, tag=10):
+    """An `OpenSession` for the holder of the access token with this id, which limits what the session's batches may do.
+    If the token is no longer valid, no session is opened. Level 5."""
+
+    token_id: str
 
 
 class Batch(_Command, frozen=True, tag=3):
@@ -757,6 +830,7 @@ def autopilot_of(configuration: Configuration) -> AutopilotState | None:
 Command: TypeAlias = (
     NoOp
     | OpenSession
+    | OpenTokenSession
     | Batch
     | Configuration
     | RaiseLevel

@@ -26,6 +26,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from replidict.machine import commands as cmd
+from replidict.machine.access.tokens import SESSION_ROW, TOKEN_ROW, TokenTable
 from replidict.machine.clock import ClusterClock
 from replidict.machine.leases import LeaseTable
 from replidict.machine.locks import LockTable, Ticket
@@ -56,7 +57,7 @@ _NOTHING = Piece([], [], [], [], is_last=True)
 
 
 class CoordinationState:
-    """The clock, the leases, the locks and the queues of a state machine."""
+    """The clock, the leases, the locks, the queues and the access tokens of a state machine."""
 
     def __init__(self, remove: Callable[[Iterable[Hashable], Literal["delete", "expire"]], None]) -> None:
         """`remove(keys, kind)` removes the keys in a single change of the given kind."""
@@ -72,12 +73,13 @@ class CoordinationState:
         self.limit = sys.maxsize
         """The size of a piece at the cluster's feature level."""
         self._budget = self.limit
-        self._has_level_4 = False
+        self._has_level_4 = self._has_level_5 = False
         self.load({}, {})
 
     def use_level(self, level: int) -> None:
         """Follow the rules of this feature level."""
         self._has_level_4 = self.queues.has_level_4 = level >= 4
+        self._has_level_5 = self.queues.has_level_5 = level >= 5
         self.limit = PIECE if level >= 4 else sys.maxsize
 
     @property
@@ -257,6 +259,8 @@ class CoordinationState:
     def _row(self, row: str) -> bytes | None:
         kind, _, name = row.partition(":")
         match kind:
+            case _ if kind in (TOKEN_ROW, SESSION_ROW):
+                return self.tokens.row(kind, name)
             case "series" | "waiting":
                 return self.queues.row(kind, name)
             case "lease":
@@ -277,7 +281,9 @@ class CoordinationState:
         clock = ClusterClock()
         leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty, self.requests)
         queues = QueueTable(clock, self.dirty, self.requests)
-        queues.has_level_4 = self._has_level_4
+        queues.has_level_4, queues.has_level_5 = self._has_level_4, self._has_level_5
+        tokens = TokenTable(clock, self.dirty)
+        tokens.load(_named(f"{TOKEN_ROW}:", rows), _numbered(f"{SESSION_ROW}:", rows))
         if "clock" in rows:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
@@ -288,7 +294,7 @@ class CoordinationState:
         queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
         leases.load(_numbered("lease:", rows), _with_key(deadlines, keys), keys)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
-        self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues
+        self.clock, self.leases, self.locks, self.queues, self.tokens = clock, leases, locks, queues, tokens
 
 
 def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:

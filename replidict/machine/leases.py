@@ -28,6 +28,8 @@ class LeaseRecord(msgspec.Struct):
     keys: dict[int, None] = {}
     descending: list[int] = []
     """The positions in descending order, including stale ones, or an empty list. `first_keys` sorts them only once."""
+    token_id: str | None = None
+    """The access token that has opened the lease, if any."""
 
     def first_keys(self, count: int) -> list[int]:
         """Return the lowest `count` positions, in order."""
@@ -49,6 +51,7 @@ class ExpiringKey(msgspec.Struct, gc=False):
 class _LeaseRow(msgspec.Struct, array_like=True):
     ttl_ms: int
     deadline: int
+    token_id: str | None = None  # left out if it is None, as before feature level 5
 
 
 class _DeadlineRow(msgspec.Struct, array_like=True):
@@ -67,16 +70,38 @@ class LeaseTable:
         self.open: dict[int, LeaseRecord] = {}
         """The leases that have not been removed yet. This includes those that are overdue (rule 3)."""
         self.expiring: dict[int, ExpiringKey] = {}
+        self.of_token: dict[str, set[int]] = {}
+        """The leases of each access token that has any."""
         self._clock = clock
         self._dirty = dirty
 
     # -- leases -------------------------------------------------------------------------------------------------------
 
-    def grant(self, lease: int, ttl_ms: int) -> bool:
+    def grant(self, lease: int, ttl_ms: int, token_id: str | None = None) -> bool:
         """Open a lease, or change the ttl of an open one. Returns True."""
-        self.open.setdefault(lease, LeaseRecord(ttl_ms)).ttl_ms = ttl_ms
+        if lease not in self.open:
+            self._add(lease, LeaseRecord(ttl_ms, token_id=token_id))
+        self.open[lease].ttl_ms = ttl_ms
         self._restart(lease)
         return True
+
+    def _add(self, lease: int, record: LeaseRecord) -> None:
+        self.open[lease] = record
+        if record.token_id is not None:
+            self.of_token.setdefault(record.token_id, set()).add(lease)
+
+    def owner(self, lease: int) -> str | None:
+        """Return the id of the access token that a lease belongs to, or None."""
+        record = self.open.get(lease)
+        return None if record is None else record.token_id
+
+    def cut_short(self, token_id: str, milliseconds: int) -> None:
+        """Make the leases of an access token expire within this time."""
+        latest = self._clock.now + milliseconds
+        for lease in paced(sorted(self.of_token.get(token_id, ()))):
+            if (self._clock.leases.get(lease) or 0) > latest:
+                self._clock.leases.set(lease, latest)
+                self._dirty.add(f"lease:{lease}")
 
     def renew(self, lease: int) -> bool:
         """Renew an open lease for its full ttl. Returns False if the lease is not open."""
@@ -100,7 +125,10 @@ class LeaseTable:
 
     def remove(self, lease: int) -> None:
         """Remove a lease that has no keys left."""
-        del self.open[lease]
+        if (token_id := self.open.pop(lease).token_id) is not None:
+            self.of_token[token_id].remove(lease)
+            if not self.of_token[token_id]:
+                del self.of_token[token_id]
         self._clock.leases.set(lease, None)
         self._dirty.add(f"lease:{lease}")
 
@@ -168,7 +196,9 @@ class LeaseTable:
     def lease_row(self, lease: int) -> bytes | None:
         """Return the row of a lease, or None if there is no such lease."""
         known, deadline = self.open.get(lease), self._clock.leases.get(lease)
-        return None if known is None or deadline is None else _pack(_LeaseRow(known.ttl_ms, deadline))
+        if known is None or deadline is None:
+            return None
+        return _pack((known.ttl_ms, deadline) if known.token_id is None else (known.ttl_ms, deadline, known.token_id))
 
     def deadline_row(self, position: int) -> bytes | None:
         """Return the row with a key's deadline and lease, or None if the key is permanent or absent."""
@@ -184,7 +214,7 @@ class LeaseTable:
         """Load leases and deadlines from their rows. `keys` maps the position of each key to the key."""
         for number, data in leases:
             lease = msgspec.msgpack.decode(data, type=_LeaseRow)
-            self.open[number] = LeaseRecord(lease.ttl_ms)
+            self._add(number, LeaseRecord(lease.ttl_ms, token_id=lease.token_id))
             self._clock.leases.set(number, lease.deadline)
         for position, data in deadlines:
             row = msgspec.msgpack.decode(data, type=_DeadlineRow)

@@ -112,6 +112,10 @@ GAPS_AT_MOST = 100
 """If the numbers of existing entries have more gaps than this, the program presumably chose them, as with timestamps.
 `keep` then ignores these entries, and applies only to those appended later."""
 
+GAPS_KEPT = 1000
+"""From level 5 on, entries that a program stores itself add at most this many gaps. `keep` then ignores those before
+the oldest gap."""
+
 
 class Series(NamedTuple):
     """The entries of one stream or queue."""
@@ -296,7 +300,7 @@ class QueueTable:
         self.taken_away: OrderedDict[int, str] = OrderedDict()
         """The last requests that lost their job although their lease was open, each with the reason. This is not part
         of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
-        self.has_level_4 = False
+        self.has_level_4 = self.has_level_5 = False
         self._clock, self._dirty, self._requests = clock, dirty, requests
         self._free: dict[str, list[int]] = {}  # heaps of `_rank`
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
@@ -344,7 +348,10 @@ class QueueTable:
             return
         if number > series.last:
             needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
-            self.note(prefix, series.reach(number) if needs_gaps else series._replace(last=number))
+            reached = series.reach(number) if needs_gaps else series._replace(last=number)
+            if self.has_level_5 and len(reached.gaps) > GAPS_KEPT:
+                reached = reached._replace(oldest=reached.gaps[0][1] + 1, gaps=reached.gaps[1:])
+            self.note(prefix, reached)
         if series.jobs and position not in self.jobs:
             self.add(JobRecord(prefix, number, 0), position)
 

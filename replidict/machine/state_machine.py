@@ -21,9 +21,11 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import DictFull, LeaseLost, StorageError
+from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queue_operations, term_ids
+from replidict.machine.access import guard
+from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
@@ -99,6 +101,7 @@ class StateMachine(KeyMap):
         """The last index for which the digest was computed, and the digest."""
         self._codec = codec
         self._fully_labelled = False
+        self._acting_for: str | None = None  # the id of the token whose operation is being performed
         self.hidden: list[Hashable] = []
         """The keys that are hidden from readers, because a `Tick` will remove them."""
         self._retimed: list[Hashable] = []
@@ -126,6 +129,8 @@ class StateMachine(KeyMap):
         self.sessions, self.system_rows = state.sessions, state.system_rows
         self.use_settings(self.system_rows)
         self.coordination.load(self.system_rows, self.items)
+        for sizes in self.coordination.tokens.sessions.values():
+            sizes.update({number: _kept_by(self.sessions[number]) for number in sizes if number in self.sessions})
         self.applied_index = state.index
         self._changes = Changes()
         self.take_events()
@@ -208,10 +213,12 @@ class StateMachine(KeyMap):
                     limit, most = self.size_limit, MOST_GROWTH * len(command)
                     self._near_limit = limit if limit is not None and size_of(self) + most > limit.bytes else None
                     outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
+                case cmd.OpenTokenSession(nonce, token_id):
+                    if token_id in self.coordination.tokens.by_id:
+                        self._open_session(index, token_id)
+                        outcome = SessionOpened(nonce, index)
                 case cmd.OpenSession(nonce):
-                    self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
-                    while len(self.sessions) > outcomes.max_sessions(self.level):
-                        self._close_session(next(iter(self.sessions)))
+                    self._open_session(index, None)
                     outcome = SessionOpened(nonce, index)
                 case cmd.BeginTerm(term_id):
                     self._changes.system_rows[term_ids.ROW] = self.term_ids.begin(index, term_id)
@@ -223,6 +230,8 @@ class StateMachine(KeyMap):
                 case cmd.Tick() as tick:
                     self.coordination.tick(tick)
                     self._show_hidden()
+                    for token in self.coordination.tokens.expired():
+                        self._end_token(token, "has expired")
             self.applied_index = index
             self.settled = self.revision
             self._changes.bytes += len(command)
@@ -292,8 +301,11 @@ class StateMachine(KeyMap):
         operations, rows = batch.operations, self._changes.rows
         done = len(rows)
         self.coordination.begin_batch()
-        if self.coordination.has_overdue:
-            results = self._perform_with_overdue(operations)
+        tokens = self.coordination.tokens
+        if (token_id := tokens.owners.get(batch.session)) is not None:
+            results = self._perform_for(tokens.by_id[token_id], operations)
+        elif self.coordination.has_overdue:
+            results = self._perform_with_overdue(operations, self._perform)
         else:
             together = self._put_all(operations) if len(operations) > 1 and self._near_limit is None else None
             results = together or [*map(self._perform, paced(operations))]
@@ -305,15 +317,36 @@ class StateMachine(KeyMap):
         session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
         self.sessions[batch.session] = self._changes.sessions[batch.session] = session
+        if token_id is not None:
+            self._limit_results(token_id, batch.session)
         return results
 
+    def _open_session(self, index: int, token_id: str | None) -> None:
+        """Open a session. If there are too many, close the least recently used one that has the same token, or none."""
+        tokens = self.coordination.tokens
+        tokens.forget_session(index)
+        self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
+        if token_id is None:
+            while len(self.sessions) - len(tokens.owners) > outcomes.max_sessions(self.level):
+                self._close_session(next(each for each in self.sessions if each not in tokens.owners))
+        else:
+            tokens.add_session(index, token_id)
+            if len(tokens.sessions[token_id]) > guard.SESSIONS_MAX:
+                self._close_session(min(tokens.sessions[token_id], key=self._last_use))
+
+    def _last_use(self, session: int) -> tuple[int, int]:
+        return self.sessions[session].used if session in self.sessions else 0, session
+
     def _close_session(self, session: int) -> bool:
+        self.coordination.tokens.forget_session(session)
         if self.sessions.pop(session, None) is None:
             return False
         self._changes.sessions[session] = None
         return True
 
-    def _perform_with_overdue(self, operations: list[cmd.Operation]) -> list[cmd.Result]:
+    def _perform_with_overdue(
+        self, operations: list[cmd.Operation], perform: Callable[[cmd.Operation], cmd.Result]
+    ) -> list[cmd.Result]:
         """Perform operations while keys may be overdue. Those that an operation names expire first."""
         coordination, results = self.coordination, []
         expiring = len(coordination.leases.expiring)
@@ -323,23 +356,25 @@ class StateMachine(KeyMap):
             except Malformed:
                 keys = []  # the operation will be refused
             coordination.expire_overdue(self.items[key].position for key in keys if key in self.items)
-            results.append(self._perform(operation))
+            results.append(perform(operation))
         # Remove as many overdue keys as the batch has added, so that no writer can make the backlog grow for ever.
         added = max(len(coordination.leases.expiring) - expiring, 0)
         overdue = coordination.clock.keys.due(coordination.clock.now)
         coordination.expire_overdue(position for _, position in islice(overdue, added))
         return results
 
-    def _perform(self, operation: cmd.Operation) -> cmd.Result:
+    def _perform(self, operation: cmd.Operation, checks: guard.TokenGuard | None = None) -> cmd.Result:
         """Perform one operation. Every operation checks its arguments before it changes anything, so a refused
         operation changes nothing."""
         try:
-            if self._near_limit is not None:
+            if checks is not None:
+                return self._perform_guarded(operation, checks)
+            if self._near_limit is not None and type(operation) is not cmd.AsToken:
                 operation = self._near_limit.admit(self, operation, self._may_write)
             return _PERFORM[type(operation)](self, operation)
         except Malformed as refused:
             return f"EncodingError: {refused}"
-        except (DictFull, LeaseLost, OtherKind, OtherEntries) as refused:
+        except (AccessDenied, DictFull, LeaseLost, OtherKind, OtherEntries) as refused:
             return f"{type(refused).__name__}: {refused}"
 
     def _may_write(self, op: cmd.Operation) -> bool:
@@ -365,6 +400,64 @@ class StateMachine(KeyMap):
                     self.coordination.leases.check_open(op.lease)
                 return self._may_write(op.operation)
         return True
+
+    # -- access tokens ----------------------------------------------------------------------------------------------
+
+    def _perform_for(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
+        """Perform the operations of a token's session."""
+        checks, room = guard.TokenGuard(self, token), guard.RESULT_BYTES_MAX
+
+        def perform(operation: cmd.Operation) -> cmd.Result:
+            nonlocal room
+            result = self._perform(operation, checks) if room > 0 else guard.TOO_MANY_RESULTS
+            room -= guard.result_bytes([result])
+            return result
+
+        if self.coordination.has_overdue:
+            return self._perform_with_overdue(operations, perform)
+        return [*map(perform, paced(operations))]
+
+    def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
+        admitted, self._acting_for = checks.admit(operation), checks.token.id
+        try:
+            return None if admitted is None else self._perform(admitted)
+        finally:
+            self._acting_for = None
+
+    def _as_token(self, op: cmd.AsToken) -> cmd.Result:
+        token = self.coordination.tokens.by_id.get(op.token_id)
+        if token is None:
+            raise AccessDenied("the token was revoked or has expired")
+        return self._perform(op.operation, guard.TokenGuard(self, token))
+
+    def _limit_results(self, token_id: str, latest: int) -> None:
+        """Drop old results that a token's processes have not acknowledged, if they take too much memory. A process that
+        still needs them gets `OutcomeUnknown`."""
+        sizes, session = self.coordination.tokens.sessions[token_id], self.sessions[latest]
+        while len(session.replies) > guard.REPLIES_MAX or (
+            len(session.replies) > 1 and _kept_by(session) > guard.RESULT_BYTES_MAX
+        ):
+            session = Session(session.sequence, session.used, session.replies[1:])
+        self.sessions[latest] = self._changes.sessions[latest] = session
+        sizes[latest] = _kept_by(session)
+        if (excess := sum(sizes.values()) - guard.RESULT_BYTES_MAX) > 0:
+            for other in sorted(sizes.keys() - {latest}, key=self._last_use):
+                if excess > 0 and sizes[other]:
+                    excess -= sizes[other]
+                    self._close_session(other)
+
+    def _revoke_token(self, op: cmd.RevokeToken) -> cmd.Result:
+        token = self.coordination.tokens.by_name.get(op.name)
+        if token is not None:
+            self._end_token(token, "was revoked")
+        return token is not None
+
+    def _end_token(self, token: TokenRecord, why: str) -> None:
+        """Remove a token. Its leases don't end at once, because their holders may not have heard of this yet."""
+        for session in [*self.coordination.tokens.sessions[token.id]]:
+            self._close_session(session)
+        self.coordination.leases.cut_short(token.id, guard.LEASES_END_WITHIN)
+        self.coordination.tokens.remove(token, why)
 
     # -- operations -------------------------------------------------------------------------------------------
 
@@ -422,6 +515,8 @@ class StateMachine(KeyMap):
 
     def _equal(self, left: bytes, right: bytes) -> bool:
         codec = self._codec
+        if self._acting_for is not None and max(len(left), len(right)) > guard.COMPARED_MAX:
+            return left == right
         # Only release 0.1.0 sent this comparison for a custom codec. A later one comes from a program without a codec.
         if self.level < LABEL_LEVEL and not isinstance(codec, FaithfulCodec):
             return left == right or bool(codec.decode(left) == codec.decode(right))
@@ -495,6 +590,10 @@ class StateMachine(KeyMap):
         return True
 
 
+def _kept_by(session: Session) -> int:
+    return sum(guard.result_bytes(results) for _, results in session.replies)
+
+
 _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {
     cmd.Put: lambda self, op: self.store(canonical_key(op.key), op.key, op.value),
     cmd.Add: StateMachine._store_if,
@@ -523,9 +622,13 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.TransactUnder: transact_under,
     cmd.Expiring: StateMachine._expiring,
     cmd.Fenced: StateMachine._fenced,
+    cmd.CreateToken: lambda self, op: self.coordination.tokens.create(op),
+    cmd.RevokeToken: StateMachine._revoke_token,
+    cmd.AsToken: StateMachine._as_token,
+    cmd.RefusedWrite: lambda self, op: op.result,
     cmd.Expire: StateMachine._expire,
     cmd.CloseSession: lambda self, op: self._close_session(op.session),
-    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms),
+    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._acting_for),
     cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),
     cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
     cmd.Acquire: lambda self, op: self.coordination.acquire(op),

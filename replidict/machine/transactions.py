@@ -135,7 +135,7 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     return found
 
 
-def _summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
+def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
     found = []
@@ -162,7 +162,7 @@ def _has_ranges(keys: KeyMap, op: cmd.TransactUnder) -> bool:
     """Whether the ranges are as the transaction has read them."""
     if keys.revision == op.read_at or not op.ranges:
         return True
-    return _summaries_in(keys, [each[0] for each in op.ranges]) == [each[1:] for each in op.ranges]
+    return summaries_in(keys, [each[0] for each in op.ranges]) == [each[1:] for each in op.ranges]
 
 
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:

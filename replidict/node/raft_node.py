@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from replidict.copy.dict_copy import OF_PARENT, DictCopy
 from replidict.copy.loop import LONGEST_PAUSE
-from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.errors import RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes, Outcome
@@ -32,7 +32,7 @@ from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
 from replidict.raft.votes import Place
-from replidict.runtime.logging_thread import Logger
+from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import Background
 from replidict.security import named_among
 from replidict.status import Status
@@ -44,6 +44,9 @@ from replidict.storage.store import Store
 from replidict.version import Release
 
 logger = Logger(__name__)
+
+REFUSAL_LINES = 10
+"""How many refusals are logged per minute for each token."""
 
 
 class EngineArguments(TypedDict):
@@ -124,6 +127,7 @@ class RaftNode(DictCopy, EngineListener):
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = -inf
         self._calls_seen = 0
+        self._refusals = LogThrottle(self.engine.address)
         self._discovers = bool(arguments.get("voter_count"))
         self.loaded_at: int | None = None
         """None while this is a new member that doesn't have the cluster's data yet. Then the index at which it got it,
@@ -174,6 +178,10 @@ class RaftNode(DictCopy, EngineListener):
         for observer in self.observers:
             observer.on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
+        if news := self.machine.coordination.tokens.news:
+            for line in news if self.is_readable else ():  # otherwise the last run has logged them
+                logger.info("%s: %s", self.engine.address, line)
+            news.clear()
         if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
 
@@ -223,6 +231,18 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def on_leader_time(self, milliseconds: int) -> None:
         self.cluster_clock.set_from_leader(milliseconds)
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def verifier_of(self, token_id: str) -> bytes | None:
+        """Return the verifier of a valid token, or None."""
+        token = self.machine.coordination.tokens.by_id.get(token_id)
+        return None if token is None else token.verifier
+
+    def log_refusal(self, name: str, why: str) -> None:
+        """Log that the token with this name was refused something, unless that happens too often. Only the node's
+        thread may call this."""
+        self._refusals.log(f"the token {name!r}", self.engine.clock(), f"refused: {printable(why)}", most=REFUSAL_LINES)
 
     # -- steps --------------------------------------------------------------------------------------------------------
 
@@ -365,6 +385,7 @@ class RaftNode(DictCopy, EngineListener):
             self.store.note_applied(engine.state.last_applied)
             self.scrubber.step()
             self.shrinker.step()
+            self._refusals.tick(engine.clock())
             if self.machine.key_runs.advance(self.machine.next_position):
                 engine.needs_full_step = True
             self._timers_due = min(

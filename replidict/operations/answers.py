@@ -57,7 +57,7 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
             return nested or q.unpack_text(prefix) in machine.coordination.queues.series
         case q.Holders(name):
             return name is not None
-    return isinstance(query, q.Find)
+    return isinstance(query, q.Find | q.Tokens)
 
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
@@ -147,6 +147,12 @@ def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:
     return Answer(rows=[row_of(copy.machine, item, query.values, job) for job, item in jobs])
 
 
+def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
+    by_id = copy.machine.coordination.tokens.by_id
+    found = by_id.copy().values() if query.token_id is None else [by_id.get(query.token_id)]
+    return Answer(tokens=[token for token in found if token is not None])
+
+
 _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
     q.Find: _find,
     q.Pairs: _pairs,
@@ -157,4 +163,5 @@ _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
     q.CountEntries: _count_entries,
     q.CountJobs: _count_jobs,
     q.Jobs: _jobs,
+    q.Tokens: _tokens,
 }

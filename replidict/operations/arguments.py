@@ -16,6 +16,7 @@ from types import CoroutineType, GeneratorType
 from typing import Any
 
 from replidict.errors import EncodingError, SecurityError, brief
+from replidict.machine.access.rights import outermost
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
@@ -89,13 +90,10 @@ def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
     listed = [copy] if isinstance(copy, str) or not isinstance(copy, Iterable) else list(copy)
     if not all(isinstance(each, str) for each in listed):
         raise ValueError(f"copy={brief(copy)}: must be True, False, or the prefixes to copy, such as ['flags/']")
-    prefixes: tuple[str, ...] = ()
-    for prefix in sorted(map(str.__str__, listed)):
+    for prefix in listed:
         if prefix.endswith("*"):
             warn_caller(f"the prefix {brief(prefix)} in copy= is not a pattern: write {brief(prefix.rstrip('*'))}")
-        if not prefixes or not prefix.startswith(prefixes[-1]):
-            prefixes += (prefix,)
-    return None if "" in prefixes else prefixes
+    return None if "" in listed else outermost(map(str.__str__, listed))
 
 
 def credentials_of(

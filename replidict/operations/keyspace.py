@@ -20,6 +20,7 @@ from replidict.copy.queries import Count, Expected, Find, Last, Pairs, Query, pa
 from replidict.copy.waiting import Steps, Waiter, run
 from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, find_key
 from replidict.machine.key_range import KeyRange
@@ -132,6 +133,10 @@ class Keyspace:
         key: Any = decode_key(encoded)
         return key[len(self.prefix) :] if self.prefix else key
 
+    def check_access(self, touch: Touch) -> None:
+        """Raise `AccessDenied` if this process has a token that doesn't allow this, which names a full key."""
+        self._copy.check_access(touch)
+
     def query_for(self, key: object) -> Find | None:
         """Return the query for a key that is not copied. Returns None if `map` knows whether the key exists."""
         if self._copy.prefixes is None or (self.prefix and not isinstance(key, str)):
@@ -164,13 +169,16 @@ class Keyspace:
 
     def count(self) -> int:
         """Return the number of keys."""
-        if self._copy.copies(self.prefix):
+        copy = self._copy
+        if copy.is_loading and self._ask is None:
+            copy.await_copy()  # it is not known yet what a token may read
+        if copy.lists(self.prefix):
             return self.map.count()
-        return self.ask(Count(pack_text(self.prefix)) if self.prefix else Find([])).count
+        return self.ask(Find([]) if copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
 
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
-        return self.map.copy() if self._copy.copies(self.prefix) else self.fetch_all(values=values)[1]
+        return self.map.copy() if self._copy.lists(self.prefix) else self.fetch_all(values=values)[1]
 
     def fetch_all(self, *, values: bool = True) -> tuple[int, dict[Hashable, Item]]:
         """Like `items`, but always ask, and also return the revision."""
@@ -190,7 +198,7 @@ class Keyspace:
     ) -> tuple[int, list[tuple[str, Item]]]:
         """Return a revision and a sorted page of pairs, as `pairs_in_order` does. `values` is as for `items`."""
         full_prefix = self.full_prefix(prefix)
-        if self._copy.copies(full_prefix):
+        if self._copy.lists(full_prefix):
             return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
         behind = None if after is None else pack_text(self.prefix + after)
         most = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
@@ -242,7 +250,7 @@ class Keyspace:
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
-        if not self._copy.copies(self.prefix + prefix):
+        if not self._copy.lists(self.prefix + prefix):
             return [key for key, _ in self.pairs(prefix, after, limit, values=False)[1]]
         behind = None if after is None else self.prefix + after
         found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]

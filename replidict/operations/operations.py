@@ -14,6 +14,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.leases import milliseconds
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import (
+    AccessDenied,
     DecodingError,
     DictFull,
     DiskFull,
@@ -634,7 +635,7 @@ def _removal(operation: cmd.Remove) -> Prepared:
 
 def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
     """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
-    if isinstance(error, DictFull | DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
+    if isinstance(error, AccessDenied | DictFull | DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
         return type(error)(f"{error}; {so_far}")
     others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
     pause = blame_pause(seconds, "timeout=")

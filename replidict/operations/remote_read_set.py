@@ -23,6 +23,7 @@ from replidict.copy.key_ranges import within_a_step
 from replidict.copy.queries import Expected, Find, Query, encode_query
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
 from replidict.machine.key_range import range_after
 from replidict.machine.outcomes import Item
@@ -112,6 +113,8 @@ class RemoteReadSet(ReadSet):
     @override
     def find(self, key: Hashable) -> Item | None:
         is_copied, machine = self._copy.copies(key), self._machine
+        if not is_copied and self._copies:  # a listing lacks the keys that may not be read
+            self._copy.check_access(Touch("key", key, writes=False))
         if (is_copied and not self._needs_node) or self.copy_with(key if isinstance(key, str) else "") is not None:
             return super().find(key)
         if (encoded := self.found(key)) is None:

@@ -5,7 +5,8 @@ An *attached* process is on the same machine as the node. A *connected* process 
 Rules:
 
 1. Both sides run as the same user, or have authenticated, and trust each other. Even so, each side closes the
-   connection if it receives an invalid message.
+   connection if it receives an invalid message. A process with an access token is not trusted (see
+   `server.token_feed`).
 2. The two processes may run different releases. They check compatibility by exchanging `Attach` and its answer,
    `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may only be
    added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is increased.
@@ -433,7 +434,25 @@ class Effects(_AttachMessage, frozen=True, tag=12):
     effects: bytes
 
 
-ForCopy = StateHeader | Rows | Entries | NodeStatus | Reply | Renewed | Effects
+class Granted(_AttachMessage, frozen=True, tag=100):
+    """Follows `Connected` if the process has a token, and says what that allows (see `machine.access.rights`)."""
+
+    name: str
+    read: tuple[str, ...]
+    write: tuple[str, ...]
+
+
+class TokenEnded(_AttachMessage, frozen=True, tag=101):
+    """The last message to a process whose token was revoked or has expired."""
+
+    why: str
+    outcomes: bytes
+    """The encoded `Effects` with the outcomes that it has not been sent yet."""
+    is_complete: bool
+    """Whether a batch that was only sent on this connection, and has no outcome, is certain never to be applied."""
+
+
+ForCopy = Granted | TokenEnded | StateHeader | Rows | Entries | NodeStatus | Reply | Renewed | Effects
 ToCopy = AttachRefused | ForCopy
 ToConnected = ToCopy | Connected | Pong
 FromNode = ToCopy | Attached | Logged

@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
 from replidict.errors import ReplidictError, raise_copy, waits_for_itself
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import Codec
 from replidict.options import Options
 from replidict.protocol.peer_messages import Change, RemoveMember
@@ -59,6 +60,7 @@ class ConnectedAdmin(RemoteAdmin):
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no backup was made")
         self.copy.await_copy()
+        self.copy.check_access(Touch("cluster", "back up"))
         return make_backup(path, self._download)
 
     def _download(self, temporary: Path, target: Path) -> Snapshot:
@@ -105,6 +107,8 @@ class ConnectedRunner(RemoteRunner):
         Raises `SecurityError` if the credentials are wrong, or `ReplidictError` if no node accepts this process within
         `timeout` seconds.
         """
+        if security.token is not None and prefixes is None:
+            prefixes = ("",)  # the node narrows this to what the token may read
         network, rng = partial(_network, security), random.Random()
         link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)

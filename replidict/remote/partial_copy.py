@@ -11,6 +11,7 @@ Rules:
 5. If the first node sends the whole state instead, the cluster can't serve effects yet. The copy then has all keys for
    good, and behaves like any `RemoteCopy`.
 6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
+7. With an access token, the copy has only what that may read. When the node says that the token has ended, it stops.
 """
 
 from __future__ import annotations
@@ -27,9 +28,11 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.copy import effects as fx
+from replidict.copy.proposals import TOKEN_BATCH_WRITES
 from replidict.copy.queries import pack_text
 from replidict.copy.watch_history import Cursor, Interest
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import AccessDenied, ReplidictError, StorageError
+from replidict.machine.access.rights import Access
 from replidict.machine.codec import Codec
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Refusal, SessionOpened
@@ -80,6 +83,7 @@ class PartialCopy(RemoteCopy):
         self._progress: fx.Progress | None = None
         self._standings: dict[int, fx.Standing] = {}
         self._series: set[str] = set()
+        self._token_ended: AccessDenied | None = None
         self._standing_in_machine, self.locks.standing_of = self.locks.standing_of, self._standing_of
 
     @override
@@ -201,6 +205,8 @@ class PartialCopy(RemoteCopy):
 
     @override
     def step(self) -> None:
+        if self._token_ended is not None:
+            raise self._token_ended
         self.before_sending()
         super().step()
         self._watches.wake()
@@ -234,11 +240,26 @@ class PartialCopy(RemoteCopy):
                 else:
                     self._update.append(effect)
             return
-        if isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:
+        if isinstance(message, msg.Granted):
+            self.access = Access(message.name, message.read, message.write)
+            self.prefixes = self._wanted = self.access.visible(*self._wanted)
+            self.proposals.most_writes = TOKEN_BATCH_WRITES
+        elif isinstance(message, msg.TokenEnded):
+            self._on_token_ended(message)
+        elif isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:
             self._copy_everything()
         elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()) and self.prefixes is not None:
             self.link.post(msg.Cancel(ended))
         super().on_message(message)
+
+    def _on_token_ended(self, message: msg.TokenEnded) -> None:
+        """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
+        self._token_ended = AccessDenied(message.why)
+        if message.is_complete:
+            for outcome in decoded(fx.decode_effects, message.outcomes):
+                if isinstance(outcome, fx.BatchOutcome):
+                    self.proposals.on_outcome(_outcome_of(outcome))
+            self.proposals.on_session_ended()
 
     def _copy_everything(self) -> None:
         """Handle a node that sends the log (rule 5)."""

@@ -8,24 +8,35 @@ Rules:
 3. The two sides share no clock, so the node only repeats the process's own timestamps, and adds durations.
 4. While no process is connected, nothing here runs in the node's steps.
 5. A connection that doesn't begin with `Connect` is a process's side connection. It gets answers, and nothing else.
+6. A process with an access token never gets the log (see `token_feed`). Once the token has ended, the process is told
+   so, and nothing else is sent to it or accepted from it.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
+from msgspec.structs import astuple, replace
 from typing_extensions import override
 
+from replidict.copy.effects import encode_effects
+from replidict.errors import AccessDenied
+from replidict.machine.access.tokens import TokenRecord
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import descriptor_limit
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
+from replidict.server.effect_feed import EffectFeed
+from replidict.server.token_feed import Allowance, TokenFeed
+from replidict.server.token_holders import check_message, without_digest
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import release_of
@@ -39,11 +50,18 @@ Elsewhere, half of the usual 1,024 descriptors must remain for the node's files 
 WAITING_MAX = 32
 """How many more connections are kept open, for side connections and for telling processes why they are refused."""
 
+FAREWELL = 2.0
+"""How long the connection of a process whose token has ended stays open, so that it can read why, in seconds."""
+
 
 class IncomingConnection(FrameConnection, Protocol):
     """The connection of a process that has authenticated."""
 
     remote: str
+
+    @property
+    def token_id(self) -> str | None:
+        """The id of the access token that the process has proved, if any."""
 
     def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
         """Set the callbacks, which are the same as those of a `UnixConnection`."""
@@ -56,6 +74,8 @@ class _RemoteProcess(Subscriber):
     def __init__(self, connection: IncomingConnection) -> None:
         super().__init__()
         self.connection = connection
+        self.is_dismissed = False
+        """Whether the process's token has ended (rule 6)."""
 
     @property
     @override
@@ -74,21 +94,32 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
 
     def __init__(self, node: RaftNode, cluster: ClusterAdmin) -> None:
         super().__init__(node, cluster, "connected")
+        self._allowances: WeakValueDictionary[str, Allowance] = WeakValueDictionary()  # by the id of the token
+        self._checked_tokens: object = None
+        self._dismissed: deque[tuple[float, _RemoteProcess]] = deque()  # each with the time at which it is closed
+        self._token_status: bytes | None = None  # `_status`, as processes with a token get it
 
     def add(self, connection: IncomingConnection) -> None:
         """Serve a process that has authenticated."""
-        if len(self._processes) >= CONNECTED_MAX + WAITING_MAX:
+        token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
+        if len(self._processes) >= CONNECTED_MAX + WAITING_MAX or (connection.token_id is not None and token is None):
             connection.close()
             return
         if not self._processes:
             self._node.after_step += (self.step,)
-            self._reported = self._status = None  # nothing was reported while no process was connected
+            self._reported = self._status = self._token_status = (
+                None  # nothing was reported while no process was connected
+            )
         process = _RemoteProcess(connection)
-        self._processes[id(process)] = process
+        self._processes[id(process)], process.token = process, token
         connection.listen(partial(self._on_message, process), partial(self._on_activity, process))
 
     @override
     def step(self) -> None:
+        self._check_tokens()
+        while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
+            self._dismissed[0][1].connection.close()
+            self._visit(self._dismissed.popleft()[1])
         for process in [process for process in self._due.values() if process.connection.dead]:
             self._end_feed(process)
             if self._processes.pop(id(process), None) is None:
@@ -102,12 +133,18 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._stop_stepping()
 
     def _on_message(self, process: _RemoteProcess, body: bytearray) -> None:
+        if process.token is not None:
+            self._check_tokens()
+            if process.is_dismissed:
+                return
         try:
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
         if isinstance(message, msg.Connect) == process.accepted and not isinstance(message, msg.Urgent):
             raise WireError("protocol", "a process must introduce itself first, and only once")
+        if process.token is not None and not self._permits(process, process.token, message, len(body)):
+            return
         if isinstance(message, msg.Connect):
             self._connect(process, message)
         elif isinstance(message, msg.Ping):
@@ -122,14 +159,18 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 self._send(process, refusal)
             return
         address = self._node.engine.address
-        process.accepted, process.status = True, self._status  # the next step replaces the status if it is outdated
+        # The next step replaces the status if it is outdated.
+        process.accepted, process.status = True, self._status if process.token is None else self._token_status
         process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
         process.term_id = message.term_id
         self._send(process, msg.Connected(cluster_identity(self._node), address))
+        if process.token is not None:
+            self._send(process, msg.Granted(*astuple(process.token.access)))
         self._begin_feed(process, message.subscribe)
         self._pong(process, message.sent)
         self._note_releases()
-        logger.info("%s: a process on %s has connected", address, process.connection.remote)
+        how = "" if process.token is None else f" with the token {process.token.access.name!r}"
+        logger.info("%s: a process on %s has connected%s", address, process.connection.remote, how)
 
     def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
         node = self._node
@@ -171,3 +212,56 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 effects.report_progress(state.commit_index)
                 self._send_effects_now(process, effects)
             self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied))
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def _permits(self, process: _RemoteProcess, token: TokenRecord, message: msg.FromConnected, size: int) -> bool:
+        """Check a message of a process with a token. If it is refused, answer it or disconnect the process."""
+        try:
+            check_message(token.access, message, size)
+        except AccessDenied as error:
+            self._node.log_refusal(token.access.name, str(error))
+            if not isinstance(message, msg.Request) or process.connection.full:
+                raise WireError("protocol", str(error)) from error
+            self._send(process, msg.Reply.failed(message.number, error))
+            return False
+        return True
+
+    def _check_tokens(self) -> None:
+        """Dismiss the processes whose token has ended (rule 6)."""
+        tokens = self._node.machine.coordination.tokens
+        if self._checked_tokens is tokens.version:
+            return
+        self._checked_tokens = tokens.version
+        for process in self._processes.values():
+            if process.token is not None and process.token.id not in tokens.by_id and not process.is_dismissed:
+                effects = process.effects
+                outcomes, is_complete = effects.last_outcomes() if isinstance(effects, TokenFeed) else ([], False)
+                self._end_feed(process)
+                process.is_dismissed = True
+                process.commands.clear()
+                self._send(
+                    process, msg.TokenEnded(str(process.token.access.ended()), encode_effects(outcomes), is_complete)
+                )
+                self._dismissed.append((self._node.engine.clock() + FAREWELL, process))
+
+    @override
+    def _new_effects(self, process: _RemoteProcess) -> EffectFeed:
+        if (token := process.token) is None:
+            return super()._new_effects(process)
+        allowance = self._allowances.setdefault(token.id, Allowance())
+        return TokenFeed(self._effects, process.connection, partial(self._visit, process), token, allowance)
+
+    @override
+    def _reply(self, process: _RemoteProcess, reply: msg.Reply) -> None:
+        if process.token is not None:
+            reply = replace(reply, members=[*map(without_digest, reply.members)])
+        super()._reply(process, reply)
+
+    @override
+    def _announce(self, report: msg.NodeStatus, processes: Collection[_RemoteProcess]) -> None:
+        super()._announce(report, processes)
+        self._token_status = msg.encode(replace(report, status=without_digest(report.status)))
+        for process in processes:
+            if process.token is not None:
+                process.status = self._token_status

@@ -32,6 +32,7 @@ from msgspec.structs import replace as replace_in
 from replidict.copy.proposals import WINDOW, Write
 from replidict.errors import ClosedError, EncodingError, ReplidictError
 from replidict.machine import commands as cmd
+from replidict.machine.access.tokens import TokenRecord
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
@@ -99,6 +100,8 @@ class Subscriber(ABC):
         """Commands that can't be sent to the leader yet."""
         self.effects: EffectFeed | None = None
         """None if the process gets the log."""
+        self.token: TokenRecord | None = None
+        """The access token with which the process has connected, if any."""
 
     @property
     @abstractmethod
@@ -145,11 +148,16 @@ class CopyFeed(ABC, Generic[Served]):
         """Begin to send the log or, if the process has asked for them, effects. A new member has not applied any level
         yet, so only the level of the previous release shows that other members may be unable to send effects."""
         process.is_fed = True
-        if subscribe is not None and (process.sent >= 0 or self._node.machine.level != msg.EFFECTS_LEVEL - 1):
-            process.effects = self._effects.open(process.connection, partial(self._visit, process))
+        may_get_log = process.token is None and process.sent < 0
+        if subscribe is not None and not (may_get_log and self._node.machine.level == msg.EFFECTS_LEVEL - 1):
+            process.effects = self._new_effects(process)
+            self._effects.add(process.effects)
             with _checked():
                 process.effects.subscribe(subscribe)
         self._on_activity(process)
+
+    def _new_effects(self, process: Served) -> EffectFeed:
+        return EffectFeed(self._effects, process.connection, partial(self._visit, process))
 
     def _end_feed(self, process: Served) -> None:
         """Forget a process that has disconnected."""
@@ -230,15 +238,20 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _renew(self, process: Served, request: msg.Renew) -> None:
         """Renew a process's leases in this node's own session, and tell it which of them are open."""
-        proposals, is_open = self._node.proposals, self._node.machine.coordination.clock.is_open
+        proposals, coordination, token = self._node.proposals, self._node.machine.coordination, process.token
+        leases = request.leases
+        operation: cmd.Operation = cmd.RenewLeases(leases)
+        if token is not None:
+            leases = [lease for lease in dict.fromkeys(leases) if coordination.leases.owner(lease) == token.id]
+            operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
 
         def answered() -> None:
-            if write.error is None:
-                self._send(process, msg.Renewed(request.sent, [*filter(is_open, request.leases)]))
+            if write.error is None and isinstance(write.result, int) and not (token and process.connection.full):
+                self._send(process, msg.Renewed(request.sent, [*filter(coordination.clock.is_open, leases)]))
 
         if process.renewal is not None and not process.renewal.answered:
             proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
-        process.renewal = write = Write(cmd.RenewLeases(request.leases), 16 * len(request.leases), answered)
+        process.renewal = write = Write(operation, 16 * len(leases), answered)
         with suppress(ReplidictError):  # raised if the node is read-only
             proposals.submit(write, first=True, is_call=False)
         self._request_full_step()
@@ -279,10 +292,9 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
-        if process.effects is not None:
-            process.effects.on_command(decoded)
-        if len(process.commands) < COMMANDS_MAX:
-            process.commands.append(command)
+        accepted = command if process.effects is None else process.effects.accept(decoded, command)
+        if accepted is not None and len(process.commands) < COMMANDS_MAX:
+            process.commands.append(accepted)
         self._pass_on(process)
         self._visit(process)
         self._node.engine.needs_replication = True  # a full step is not needed

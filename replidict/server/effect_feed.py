@@ -38,6 +38,8 @@ from replidict.copy.reads import Read
 from replidict.copy.watch_history import Interest, Tap
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import result_bytes
+from replidict.machine.access.rights import TRANSACT_LOCK
 from replidict.machine.equality import canonical_key
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
@@ -153,14 +155,12 @@ class EffectFeeds:
         self.destroyed = 0
         self.transact_locks: list[str] = []
 
-    def open(self, connection: FrameConnection, wake: Callable[[], None]) -> EffectFeed:
-        """Return a feed for a process. `wake` is called when its `send` has something to do."""
+    def add(self, feed: EffectFeed) -> None:
+        """Begin to serve the feed of a process."""
         if not self.feeds:
             self.node.observers += (self,)
             self._find_transact_locks()
-        feed = EffectFeed(self, connection, wake)
         self.feeds[feed] = None
-        return feed
 
     def close(self, feed: EffectFeed) -> None:
         """Forget the feed of a process that has gone."""
@@ -185,13 +185,13 @@ class EffectFeeds:
                     feed.on_lease(int(name))
             elif kind == "series":
                 self.destroyed += data is None
-            elif kind == "lock" and name.startswith(fx.TRANSACT_LOCK):
+            elif kind == "lock" and name.startswith(TRANSACT_LOCK):
                 self.transact_locks = [each for each in self.transact_locks if each != name] + [name] * bool(data)
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
         for key in changes.retimed:
-            copying = (feeds for prefix, feeds in self.of_prefix.items() if type(key) is str and key.startswith(prefix))
+            copying = (feeds for prefix, feeds in self.of_prefix.items() if _is_under(key, (prefix,)))
             for feed in chain(self.of_pin.get(key, ()), *copying):
                 feed.on_retimed(key)
 
@@ -202,13 +202,14 @@ class EffectFeeds:
             feed.begin_again()
 
     def _find_transact_locks(self) -> None:
-        self.transact_locks = [name for name in self.node.lock_names if name.startswith(fx.TRANSACT_LOCK)]
+        self.transact_locks = [name for name in self.node.lock_names if name.startswith(TRANSACT_LOCK)]
 
 
 class EffectFeed:
     """The effects for one process."""
 
     def __init__(self, feeds: EffectFeeds, connection: FrameConnection, wake: Callable[[], None]) -> None:
+        """`wake` is called when `send` has something to do."""
         self._feeds, self._node, self._machine = feeds, feeds.node, feeds.node.machine
         self._connection, self._wake = connection, wake
         # What the process has asked for.
@@ -250,7 +251,9 @@ class EffectFeed:
         history.follow()
         for prefix in {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}:
             self._prefixes += (prefix,)
-            self._taps[prefix] = Tap(history, Interest(prefix=prefix), self._notify, history.newest, is_watch=False)
+            self._taps[prefix] = Tap(
+                history, Interest(prefix=prefix or None), self._notify, history.newest, is_watch=False
+            )
             _add(feeds.of_prefix, prefix, self)
         self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
         for number, encoded in wanted.pins:
@@ -276,8 +279,9 @@ class EffectFeed:
             return max(watch.after, history.oldest)
         return watch.after
 
-    def on_command(self, command: cmd.Batch | cmd.OpenSession) -> None:
-        """Wait for the outcome of a command that the process has sent (rule 5)."""
+    def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
+        """Wait for the outcome of a command that the process has sent (rule 5). Returns what is to be sent to the
+        leader, if anything."""
         leases, requests = list[int](), dict[int, str | None]()
         name = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
         for operation in () if isinstance(command, cmd.OpenSession) else command.operations:
@@ -289,6 +293,7 @@ class EffectFeed:
             raise WireError("protocol", "it sends writes without waiting for the answers")
         self._sent.setdefault(name, (leases, requests))
         self._feeds.of_outcome[name] = self
+        return encoded
 
     def ask(self, message: msg.AskQuery) -> None:
         """Accept a query."""
@@ -490,10 +495,10 @@ class EffectFeed:
         keys, self._changed_keys = self._changed_keys, {}
         streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
         watches, self._changed_watches = self._changed_watches, {}
-        streams += [self._events(number, is_new) for number, is_new in watches.items()]
+        streams += self._events(watches)
         rest = [*self._lease_states(), *self._standings(), *self._outcomes]
         rest += [self._answers.pop(number)[1] for number in self._ready()]
-        rest += [self._answer(number, query) for number, query in self._quick.items()]
+        rest += [part for number, query in self._quick.items() for part in _split(self._answer(number, query))]
         rest.append(self._progress(is_whole))
         self._outcomes, self._quick, self._has_news, self._index = [], {}, False, machine.applied_index
         return chain(*streams, rest)
@@ -511,7 +516,7 @@ class EffectFeed:
         self._changed_keys = dict.fromkeys(self._pins.values())
         self._changed_leases |= self._leases
         self._changed_requests |= dict.fromkeys(self._requests)
-        gathering = self._gather([KeyRange(prefix) for prefix in self._prefixes])
+        gathering = self._gather(None if "" in self._prefixes else [KeyRange(prefix) for prefix in self._prefixes])
         return chain(gathering.wait(), self._rows(gathering.take()))
 
     def _gather(self, ranges: Sequence[KeyRange] | None) -> Gathering:
@@ -525,7 +530,7 @@ class EffectFeed:
         if not pieces:
             return
         prefixes, pins = self._prefixes, {*self._pins.values()}
-        for change in _search(pieces, lambda key: key in pins or (type(key) is str and key.startswith(prefixes))):
+        for change in _search(pieces, lambda key: key in pins or _is_under(key, prefixes)):
             if change is None:
                 yield None
             elif change.value is None:
@@ -541,18 +546,26 @@ class EffectFeed:
             expiring = coordination.leases.expiring.get(item.position)
             deadline = None if expiring is None else coordination.clock.keys.get(item.position)
             lease = None if expiring is None else expiring.lease
+            shown = None if lease is None else self._lease_of_row(lease)
             if lease is not None and lease not in self._leases:
                 yield self._lease_state(lease)
-            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, lease)
+            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown)
 
-    def _events(self, number: int, is_new: bool) -> Stream:
-        tap = self._watches[number]
-        after, pieces = tap.revision, self._pieces_of([tap])
-        if pieces is None:
-            return iter([fx.Watching(number, self._node.history.oldest)])
-        changes = _search(pieces, tap.interest.covers)
-        events = (_event(each, number) for each in changes if each is None or each.revision > after)
-        return chain([fx.Watching(number)] * is_new, events)
+    def _events(self, watches: dict[int, bool]) -> list[Stream]:
+        """Return the events of these watches. They share one list of pieces, because each may need all of them."""
+        history, taps = self._node.history, [self._watches[number] for number in watches]
+        taken = [(tap.revision, range(0) if tap.first is None else tap.take()) for tap in taps]
+        first = min((numbers.start for _, numbers in taken if numbers), default=history.end)
+        pieces, oldest = [*map(history.piece, range(first, history.end))], history.oldest
+
+        def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
+            if numbers is None or watches[number]:
+                yield fx.Watching(number, oldest if numbers is None else None)
+            for each in _search((pieces[at - first] for at in numbers or ()), self._readable(tap.interest.covers)):
+                if each is None or each.revision > after:
+                    yield _event(each, number)
+
+        return [events(number, tap, *each) for number, tap, each in zip(watches, taps, taken, strict=True)]
 
     def _lease_states(self) -> list[fx.LeaseState]:
         leases, self._changed_leases = self._changed_leases, set()
@@ -573,7 +586,7 @@ class EffectFeed:
         """Describe the requests that have changed, and follow them for as long as they exist."""
         requests, self._changed_requests = self._changed_requests, {}
         for request in requests:
-            standing = standing_in(self._machine, request, self._requests[request])
+            standing = self._standing(request, self._requests[request])
             if standing.token is None and not standing.waits:
                 del self._requests[request]
                 _discard(self._feeds.of_request, request, self)
@@ -606,12 +619,36 @@ class EffectFeed:
             system_rows=rows,
         )
 
+    # -- what differs for a process with a token (see `token_feed`) ---------------------------------------------------
+
+    def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
+        """Limit a test of keys to those that the process may read."""
+        return wanted
+
+    def _visible(self, prefix: str | None) -> Sequence[str] | None:
+        """Return the prefixes of what the process may read under this one. None stands for all keys."""
+        return None if prefix is None else [prefix]
+
+    def _lease_of_row(self, lease: int) -> int:
+        """Return the number under which the process knows the lease of a copied key."""
+        return lease
+
+    def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
+        return standing_in(self._machine, request, lock_name)
+
+    def _check(self, query: Query) -> None:
+        """Raise `ValueError` or a `ReplidictError` if a query is not to be answered."""
+        check_texts(query)
+
+    def _answer_to(self, query: Query) -> fx.Answer:
+        return answer_to(self._node, query)
+
     # -- queries ------------------------------------------------------------------------------------------------------
 
     def _queue(self, number: int, query: Query) -> None:
         try:
-            check_texts(query)
-        except ValueError as error:
+            self._check(query)
+        except (ValueError, ReplidictError) as error:
             self._finish(self._failed(number, error))
             return
         if is_quick(self._machine, query):
@@ -624,7 +661,7 @@ class EffectFeed:
     def _answer(self, number: int, query: Query) -> fx.Answer:
         """Answer a query. Any thread may call this if the query is not quick."""
         try:
-            return replace(answer_to(self._node, query), number=number)
+            return replace(self._answer_to(query), number=number)
         except Exception as error:  # noqa: BLE001 -- a read must not stop the node
             return self._failed(number, error)
 
@@ -643,7 +680,8 @@ class EffectFeed:
         self._scanning, query = number, self._scans.pop(number)
         if isinstance(query, Pairs) and query.limit is None:
             after = None if query.after is None else unpack_text(query.after)
-            ranges = None if query.prefix is None else [range_after(unpack_text(query.prefix), after, query.reverse)]
+            prefixes = self._visible(None if query.prefix is None else unpack_text(query.prefix))
+            ranges = None if prefixes is None else [range_after(prefix, after, query.reverse) for prefix in prefixes]
             gathering = self._gather(ranges)
             rows = (row_of(machine, item, query.values) for item in gathering.take())
             self._pages = chain(gathering.wait(), self._paged(fx.Answer(number, machine.revision), rows, 0))
@@ -680,7 +718,20 @@ class EffectFeed:
         self._wake()
 
 
-def _search(pieces: list[Sequence[KeyChange]], is_wanted: Callable[[Hashable], bool]) -> Iterator[KeyChange | None]:
+def _is_under(key: Hashable, prefixes: tuple[str, ...]) -> bool:
+    """Whether a process that copies these prefixes has a key. With "", it also has the keys that are not str."""
+    return key.startswith(prefixes) if type(key) is str else "" in prefixes
+
+
+def _split(answer: fx.Answer) -> list[fx.Effect]:
+    """Move the rows of a large answer to pages, so that it is not encoded all at once."""
+    if len(answer.rows) < 2 or _size_of(answer) <= CHUNK_BYTES:
+        return [answer]
+    pages = [fx.Page(answer.number, part) for part in in_parts(answer.rows, _size_of, CHUNK_BYTES)]
+    return [*pages, replace(answer, rows=[])]
+
+
+def _search(pieces: Iterable[Sequence[KeyChange]], is_wanted: Callable[[Hashable], bool]) -> Iterator[KeyChange | None]:
     """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
     for count, change in enumerate(chain.from_iterable(pieces), 1):
         if is_wanted(canonical_key(change.key)):
@@ -711,6 +762,8 @@ def _size_of(effect: fx.Effect) -> int:
         size += len(effect.key)
     elif isinstance(effect, fx.Standing) and effect.job is not None:
         size += len(effect.job.item.value)
+    elif isinstance(effect, fx.BatchOutcome) and isinstance(effect.results, list):
+        size += sum([result_bytes([each]) for each in effect.results if type(each) is not int])
     return size
 
 

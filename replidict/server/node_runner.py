@@ -176,7 +176,7 @@ class NodeRunner(ThreadRunner):
             transport = self.node.engine.transport
             if isinstance(transport, TcpTransport):
                 clients, transport.on_process = transport.clients, self._connected.add
-                self.node.on_enter = transport.enter
+                self.node.on_enter, transport.verifier_of = transport.enter, self.node.verifier_of
                 read_index, gate = self.node.engine.read_index, transport.token_gate
                 gate.fresh_as_of, gate.places = lambda: read_index.fresh_as_of, CONNECTED_MAX
                 self._request_handler = RequestHandler(

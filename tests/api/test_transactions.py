@@ -29,7 +29,8 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
-from replidict.api.transact import LOSSES, lock_of
+from replidict.api.transact import LOSSES
+from replidict.machine.access.rights import lock_of
 from replidict.machine.key_map import items_of
 from replidict.machine.state_machine import StateMachine
 from replidict.operations.read_set import ReadSet

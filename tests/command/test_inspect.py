@@ -246,7 +246,7 @@ def test_other_entries_are_described() -> None:
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
     enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
-    composed = {cmd.Enqueue, cmd.Update, cmd.Transact, cmd.TransactUnder, cmd.Expiring, cmd.Fenced}
+    composed = {cmd.AsToken, cmd.Enqueue, cmd.Update, cmd.Transact, cmd.TransactUnder, cmd.Expiring, cmd.Fenced}
     assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
 
 

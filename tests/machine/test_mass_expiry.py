@@ -169,7 +169,7 @@ def test_no_write_acts_on_an_overdue_key(fill):
 def test_every_operation_names_its_keys():
     """Otherwise it could act on an overdue key. Keys are bytes, so any such field may be one, except for a value."""
     for kind in get_args(cmd.Operation):
-        if any("bytes" in str(field.type) and field.name != "value" for field in fields(kind)):
+        if any("bytes" in str(field.type) and field.name not in ("value", "verifier") for field in fields(kind)):
             assert kind.named_keys is not cmd._Operation.named_keys, kind
 
 

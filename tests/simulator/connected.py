@@ -47,6 +47,7 @@ class SimulatedEnd:
     ) -> None:
         self._world, self._rng, self.name, self._clock, self.run = world, rng, name, clock, run
         self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
+        self.token_id = None
         self.unread, self._free_at = 0, 0.0
         self._in_flight: deque[Callable[[], None]] = deque()
         self.listen(lambda body: None, lambda: None)

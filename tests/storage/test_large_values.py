@@ -69,11 +69,12 @@ def test_every_value_of_a_command_is_known() -> None:
     others: list[cmd.Operation] = [
         cmd.Update([(b"k", b"6"), (b"l", b"7")]), inner, cmd.Expiring(cmd.Add(b"k", b"a"), 1, None),
         cmd.Fenced("n", 1, cmd.Expiring(cmd.Put(b"k", b"b"), 1, None)), cmd.Fenced("n", 1, inner),
+        cmd.AsToken("id", cmd.Put(b"k", b"e")),
     ]  # fmt: skip
     without: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
     sums: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
     found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *sums, *others])))
-    assert found == b"12345cd67890ab890"
+    assert found == b"12345cd67890ab890e"
     assert list(large_values.values(cmd.NoOp())) == []
     fields = {"value", "items", "operation", "writes"}
     storing = {kind for kind in get_args(cmd.Operation) if fields & set(kind.__annotations__)}

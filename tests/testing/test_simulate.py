@@ -178,7 +178,8 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
         "lock": ("name",), "transact": (len,), "update": ({"k": 1},), "add_peer": ("n9:1",),
         "backup": ("file",), "break_lock": ("name",), "compare_and_set": ("k", 1, 2), "semaphore": ("name", 1),
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
-        "set_many": ({"k": 1},), "delete_many": (["k"],),
+        "set_many": ({"k": 1},), "delete_many": (["k"],), "create_token": ("name",), "tokens": (),
+        "revoke_token": ("name",),
     }  # fmt: skip
     named = {"break_lock": {"token": 1}, "replace": {"revision": 1}, "set_if": {"revision": 1}}
     refused: list[str] = []

@@ -31,7 +31,7 @@ def resend_in_the_same_session() -> Replacements:
 
     def on_disconnected(self):
         original(self)
-        self.proposals._session_ended()
+        self.proposals.on_session_ended()
 
     original = PartialCopy.on_disconnected
     yield PartialCopy, "on_disconnected", on_disconnected

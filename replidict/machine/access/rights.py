@@ -1,0 +1,123 @@
+"""`Access` decides what a token may read and write. Operations, queries and requests describe themselves as `Touch`es.
+
+Rules:
+
+1. A prefix covers the str keys, queues, streams and lock names that begin with it. The prefix "" also covers the keys
+   that are not str. Whatever may be written may also be read.
+2. The lock that `transact` takes for a key counts as that key, whatever its name begins with.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Hashable, Iterable
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from replidict.errors import AccessDenied, brief
+
+TRANSACT_LOCK = "replidict.transact"
+"""The names of the locks that `transact` takes begin with this. The prefix avoids clashes with the program's locks."""
+
+LOCK_KEY_MAX = 60
+"""How many characters of a key are in the name of its lock."""
+
+
+class Touch(NamedTuple):
+    """Something that is read or written."""
+
+    kind: Literal["key", "prefix", "entries", "lock", "cluster"]
+    """A key, all keys with a prefix, a queue or stream, a lock, or what only programs without a token may do."""
+    name: Hashable
+    """The key, the prefix ("" for the whole dict) or the lock's name. For "cluster", a phrase such as "back up"."""
+    writes: bool = True
+
+
+class Access(msgspec.Struct, frozen=True, array_like=True):
+    """The name of a token, and the prefixes that it was created with."""
+
+    name: str
+    read: tuple[str, ...]
+    write: tuple[str, ...]
+
+    def allows(self, touch: Touch) -> bool:
+        """Whether the token may do this."""
+        kind, name, writes = touch
+        prefixes = self.write if writes else self.read + self.write
+        if kind == "cluster":
+            return False
+        if kind == "lock" and isinstance(name, str) and name.startswith(TRANSACT_LOCK):
+            name = _key_of_lock(name)
+            if name is not None and len(name) == LOCK_KEY_MAX:
+                prefixes = tuple(prefix[:LOCK_KEY_MAX] for prefix in prefixes)
+        return name.startswith(prefixes) if isinstance(name, str) else "" in prefixes
+
+    def check(self, *touches: Touch) -> None:
+        """Raise `AccessDenied` unless the token may do all of this."""
+        for touch in touches:
+            if not self.allows(touch):
+                raise AccessDenied(f"the token {self.name!r} may not {_described(touch)}")
+
+    def may_read(self, key: Hashable) -> bool:
+        """Whether the token may read a key or, for a str, everything that begins with it."""
+        return self.allows(Touch("key", key, False))
+
+    @property
+    def reads_all(self) -> bool:
+        """Whether the token may read the whole dict."""
+        return "" in self.read or "" in self.write
+
+    def visible(self, *prefixes: str) -> tuple[str, ...]:
+        """Return the prefixes of what the token may read under these, sorted. None begins with another."""
+        inner = [each for each in self.read + self.write if each.startswith(prefixes)]
+        return outermost([*filter(self.may_read, prefixes), *inner])
+
+    def ended(self) -> AccessDenied:
+        """Return the error for a token that is no longer valid."""
+        return AccessDenied(f"the token {self.name!r} was revoked or has expired: use another one")
+
+
+def outermost(prefixes: Iterable[str]) -> tuple[str, ...]:
+    """Sort prefixes, and drop those that begin with another one."""
+    kept: list[str] = []
+    for prefix in sorted(prefixes):
+        if not kept or not prefix.startswith(kept[-1]):
+            kept.append(prefix)
+    return tuple(kept)
+
+
+def _described(touch: Touch) -> str:
+    kind, name, writes = touch
+    verb = "write" if writes else "read"
+    match kind:
+        case "cluster":
+            return f"{name}: that needs the cluster's secret or a certificate"
+        case "prefix":
+            return f"{verb} all keys" + (f" that begin with {brief(name)}" if name else " of the dict")
+        case "entries":
+            return f"{verb} the queue or stream {brief(name)}"
+        case "lock":
+            return f"{'take or break' if writes else 'read'} the lock {brief(name)}"
+    return f"{verb} the key {brief(name)}"
+
+
+def lock_of(key: Hashable) -> str:
+    """Return the name of the lock that `transact` takes for a key. Long keys are cut, so two may share a lock."""
+    return f"{TRANSACT_LOCK} {key[:LOCK_KEY_MAX]!r}" if isinstance(key, str) else f"{TRANSACT_LOCK} {brief(key)}"
+
+
+_QUOTED = re.compile(re.escape(TRANSACT_LOCK) + r""" (['"])(.*)\1""", re.DOTALL)
+_ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8}|[\\'nrt])")
+_ESCAPED = {"\\": "\\", "'": "'", "n": "\n", "r": "\r", "t": "\t"}
+
+
+def _key_of_lock(name: str) -> str | None:
+    """Reverse `lock_of`, or return None if the key is not a str. Python's own parsers depend on warning filters."""
+    quoted = _QUOTED.fullmatch(name)
+    if quoted is None:
+        return None
+    return _ESCAPE.sub(
+        lambda found: _ESCAPED.get(found[1]) or chr(min(int(found[1][1:], 16), sys.maxunicode)), quoted[2]
+    )

@@ -1,0 +1,123 @@
+"""Answers the queries of a token's holder, with only what it may read.
+
+Rules:
+
+1. A query that is not in `TOUCHES` is refused, and so is one that names a key, queue, stream or lock that the token may
+   not read. A query for a prefix is answered as if the dict had only what the token may read.
+2. An answer doesn't show the numbers of leases and requests. A process counts its leases upwards, so a token's holder
+   could otherwise take the number of another program's next lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Any
+
+from msgspec.structs import replace
+
+from replidict.copy import queries as q
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import Answer, Row
+from replidict.copy.key_ranges import TRIES
+from replidict.machine.access.guard import as_seen_by
+from replidict.machine.access.rights import Access, Touch
+from replidict.machine.access.touches import key_touch
+from replidict.machine.equality import canonical_key, canonical_keys
+from replidict.machine.key_range import range_after
+from replidict.operations.answers import answer_to, row_of
+
+
+def _keys(query: q.Find) -> Iterable[Touch]:
+    checked = [] if query.expected is None else [key for key, _ in query.expected.checks]
+    return (key_touch(key, writes=False) for key in (*query.keys, *checked))
+
+
+def _entries(query: Any) -> list[Touch]:
+    return [Touch("entries", query.prefix, writes=False)]
+
+
+def _filtered(query: object) -> list[Touch]:
+    """For a query whose answer `answer_for` limits to what may be read."""
+    return []
+
+
+TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
+    q.Find: _keys,
+    q.Pairs: _filtered,
+    q.Count: _filtered,
+    q.Last: _filtered,
+    q.Holders: lambda query: [] if query.name is None else [Touch("lock", query.name, writes=False)],
+    q.ReadEntries: _entries,
+    q.CountEntries: _entries,
+    q.CountJobs: lambda query: [] if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)],
+    q.Jobs: _entries,
+    q.Tokens: lambda query: [Touch("cluster", "list the tokens")],
+}
+"""What each query names."""
+
+
+def check_query(access: Access, query: q.Query) -> None:
+    """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if a number in it is negative."""
+    declared = TOUCHES.get(type(query))
+    for touch in [Touch("cluster", f"use the query {type(query).__name__}")] if declared is None else declared(query):
+        access.check(touch)
+    for field in query.__struct_fields__:
+        if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
+            raise ValueError(f"the {field} of {type(query).__name__} is out of range")
+
+
+def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
+    """Like `answer_to`, for a token's holder. Raises the errors of `check_query`."""
+    check_query(access, query)
+    match query:
+        case q.Find(keys, expected):
+            if expected is not None:
+                expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
+            answer = answer_to(copy, q.Find([*dict(zip(canonical_keys(keys), keys, strict=True)).values()], expected))
+            return answer if access.reads_all else replace(answer, count=0)
+        case q.Pairs() | q.Count() | q.Last() if not access.may_read(q.unpack_text(query.prefix or b"")):
+            return _merged(access, copy, query)
+        case q.Holders():
+            holders = [each for each in answer_to(copy, query).holders if access.allows(Touch("lock", each[0], False))]
+            return Answer(holders=[(name, replace(ticket, request=0, lease=0), n) for name, ticket, n in holders])
+        case q.CountJobs(prefix):
+            counts, under = answer_to(copy, query).job_counts, q.unpack_text(prefix)
+            return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
+        case q.Jobs():
+            return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
+    return answer_to(copy, query)
+
+
+def _without_request(row: Row) -> Row:
+    """Hide who has a job (rule 2), but not that it is running."""
+    return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
+
+
+def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
+    """Answer a query for each readable prefix under its own, and combine the answers."""
+    prefixes, machine = access.visible(q.unpack_text(query.prefix or b"")), copy.machine
+    for _ in range(TRIES):
+        revision = machine.settled
+        answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
+        if len(prefixes) == 1:
+            return answers[0]
+        if machine.revision == revision:
+            rows = [row for answer in answers for row in answer.rows]
+            return _combined(query, revision, rows, sum(answer.count for answer in answers))
+    # The dict keeps changing, and the answers must be from one moment.
+    revision, items = machine.settled, machine.copy()
+    after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None
+    wanted = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
+    values = not isinstance(query, q.Pairs) or query.values
+    rows = [row_of(machine, items[key], values) for key in wanted if key.startswith(prefixes)]
+    return _combined(query, revision, rows, len(rows))
+
+
+def _combined(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[Row], count: int) -> Answer:
+    if isinstance(query, q.Count):
+        return Answer(count=count)
+    if isinstance(query, q.Last):
+        return Answer(rows=sorted(rows, key=attrgetter("position"))[-1:])
+    rows.sort(key=lambda row: str(canonical_key(row.key)), reverse=query.reverse)
+    return Answer(0, revision, rows[: query.limit])

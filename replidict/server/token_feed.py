@@ -1,0 +1,319 @@
+"""`TokenFeed`: the effects for a process that has connected with an access token, and so is not trusted.
+
+Rules:
+
+1. The process is told only what its token may read, and only of its token's sessions, leases and requests. The lease of
+   a copied key gets another number if it is not the token's (see `operations.token_answers`).
+2. The state machine decides what a batch may do, by the token of its session. So the node must only make sure that the
+   session is that of the connection's token. A session never changes its owner, and its number is never used again.
+3. Commands are encoded anew, because nodes judge log entries by their first bytes. An operation with a key or value
+   that no program could have encoded is replaced, so that it doesn't reach the log.
+4. All processes of a token share an `Allowance` for what they make the node hold. One that asks for more is
+   disconnected. Nothing is given back to the allowance until the process has read the answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import chain, count
+
+import msgspec
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.copy import effects as fx
+from replidict.copy.proposals import TOKEN_BATCH_WRITES
+from replidict.copy.queries import Query, pack_text, unpack_text
+from replidict.errors import AccessDenied, EncodingError
+from replidict.machine import commands as cmd
+from replidict.machine.access.guard import lease_of, result_bytes
+from replidict.machine.access.rights import Touch
+from replidict.machine.access.tokens import TokenRecord
+from replidict.machine.access.touches import parts_of
+from replidict.machine.codec import LABEL, decode, decode_key, encode_key
+from replidict.machine.equality import canonical_key
+from replidict.machine.outcomes import BatchApplied, Refusal, SessionOpened
+from replidict.operations.token_answers import answer_for, check_query
+from replidict.options import Options
+from replidict.protocol import copy_messages as msg
+from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
+from replidict.transport.framing import FrameConnection, WireError
+
+ALLOWANCE_BYTES = 256 * 1024 * 1024
+"""How much memory the watches, queries, unanswered writes and unread results of one token may take on a node."""
+
+WATCHES_MAX = 10_000
+"""How many watches and registrations one process may have."""
+
+BATCHES_MAX = 64
+"""How many batches of one process may wait for their outcome, or have an outcome that it has not read."""
+
+ITEM_BYTES, DECODED = 2048, 16
+"""What a watch, pin or query counts as, and how many times larger a query may be in memory than in its message."""
+
+NONCE_BYTES = 16
+
+DECODED_MAX = 256 * 1024
+"""A larger value is not decoded to check it, because that could take much memory. Only its structure is checked."""
+
+_check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+class Allowance:
+    """How many bytes the processes of one token make a node hold (rule 4)."""
+
+    used = 0
+
+
+class TokenFeed(EffectFeed):
+    """The effects for one process with a token."""
+
+    def __init__(
+        self,
+        feeds: EffectFeeds,
+        connection: FrameConnection,
+        wake: Callable[[], None],
+        token: TokenRecord,
+        allowance: Allowance,
+    ) -> None:
+        super().__init__(feeds, connection, wake)
+        self._token, self._access, self._allowance = token, token.access, allowance
+        self._options = feeds.node.engine.state.options
+        self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
+        self._has_subscribed = False
+        self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
+        self._next_alias = count(-1, -1).__next__
+
+    # -- the allowance ------------------------------------------------------------------------------------------------
+
+    def _charge(self, name: Hashable, size: int) -> None:
+        self._charges[name] = self._charges.get(name, 0) + size
+        self._allowance.used += size
+
+    def _refund(self, name: Hashable) -> int:
+        size = self._charges.pop(name, 0)
+        self._allowance.used -= size
+        return size
+
+    def _ask_for(self, name: Hashable, size: int) -> None:
+        if self._allowance.used + size > ALLOWANCE_BYTES:
+            raise self._too_much(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
+        self._charge(name, size)
+
+    def _too_much(self, why: str) -> WireError:
+        text = f"the token {self._access.name!r} has exceeded a limit: {why}"
+        self._node.log_refusal(self._access.name, text)
+        return WireError("protocol", text)
+
+    # -- messages from the process ------------------------------------------------------------------------------------
+
+    @override
+    def subscribe(self, wanted: msg.Subscribe) -> None:
+        numbers = [*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)]
+        if len({*numbers}) < len(numbers):
+            raise ValueError("two watches or pins have the same number")
+        self.cancel(numbers)
+        if len(self._watches) + len(self._pins) + len(numbers) > WATCHES_MAX:
+            raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches and registrations")
+        followed = len(wanted.leases) + len(wanted.requests)
+        self._ask_for("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
+        sizes = {number: len(key) for number, key in wanted.pins}
+        sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
+        if max(sizes.values(), default=0) > self._options.max_key_bytes:
+            raise ValueError("the key or prefix of a watch is too long")
+        prefixes = () if self._has_subscribed else self._access.visible(*map(unpack_text, wanted.prefixes))
+        pins = [(number, key) for number, key in wanted.pins if self._access.may_read(canonical_key(key))]
+        self._has_subscribed = True
+        super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins))
+        for number in (*(number for number, _ in pins), *(each.number for each in wanted.watches)):
+            self._ask_for(number, ITEM_BYTES + 4 * sizes[number])
+
+    @override
+    def ask(self, message: msg.AskQuery) -> None:
+        if message.number in self._charges:
+            raise ValueError("the number of a query is already in use")
+        self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
+        super().ask(message)
+
+    @override
+    def cancel(self, numbers: Iterable[int]) -> None:
+        numbers = [*numbers]
+        super().cancel(numbers)
+        for number in numbers:
+            self._refund(number)
+
+    @override
+    def end(self) -> None:
+        super().end()
+        for name in [*self._charges]:
+            self._refund(name)
+
+    @override
+    def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
+        if len(self._sent) + len(self._outcomes) >= BATCHES_MAX:
+            raise self._too_much("a process sends writes without waiting for the answers")
+        name: tuple[int, int] | bytes
+        if isinstance(command, cmd.OpenSession):
+            if len(command.nonce) != NONCE_BYTES or self._is_awaited_by_other(command.nonce):
+                raise WireError("protocol", "it has sent an invalid nonce")
+            name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
+        else:
+            if len(command.operations) > 2 * TOKEN_BATCH_WRITES or not 0 <= command.sequence < 2**62:
+                raise WireError("protocol", "it has sent an invalid batch")
+            if not self._owns_session(command):
+                return None
+            operations = [*map(self._screened, command.operations)]
+            kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
+            name = command.session, command.sequence
+            command = kind(*name, command.acknowledged, operations)
+        self._ask_for(name, ITEM_BYTES + len(encoded))
+        return super().accept(command, cmd.encode(command))
+
+    def _is_awaited_by_other(self, nonce: bytes) -> bool:
+        feed = self._feeds.of_outcome.get(nonce, self)
+        return not isinstance(feed, TokenFeed) or feed._token.id != self._token.id
+
+    def _owns_session(self, batch: cmd.Batch) -> bool:
+        """Check a batch's session (rule 2). If this node is behind, the process sends the batch again after its first
+        update."""
+        machine = self._machine
+        if (
+            batch.session in machine.sessions
+            and machine.coordination.tokens.owners.get(batch.session) == self._token.id
+        ):
+            return True
+        if batch.session <= machine.applied_index:
+            self._outcomes.append(fx.BatchOutcome(batch.session, batch.sequence, Refusal.NO_SESSION.name))
+            self._notify()
+        return False
+
+    def _screened(self, operation: cmd.Operation) -> cmd.Operation:
+        try:
+            check_encoded(operation, self._options)
+        except EncodingError as error:
+            return cmd.RefusedWrite(f"EncodingError: {error}")
+        return operation
+
+    # -- what the process is told -------------------------------------------------------------------------------------
+
+    @override
+    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        super().on_outcome(name, outcome)
+        results = outcome.results if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list) else []
+        self._charge("next", result_bytes(results) + (0 if name in self._sent else self._refund(name)))
+        for result in results:
+            if type(result) is str and result.startswith(AccessDenied.__name__):
+                self._node.log_refusal(self._access.name, result.partition(": ")[2])
+
+    def last_outcomes(self) -> tuple[list[fx.Effect], bool]:
+        """Return the outcomes that the process has not been sent, and whether it then knows those of all its batches
+        that this node has applied."""
+        return self._outcomes, self._update is None and not self._needs_whole
+
+    @override
+    def _begin_update(self) -> Stream:
+        answered = [*self._quick, *self._ready()]
+        update = super()._begin_update()
+        self._charge("sending", sum(map(self._refund, ["next", *answered])))
+        self._refund("followed")
+        self._charge("followed", EFFECT_BYTES * (len(self._leases) - len(self._aliases) + len(self._requests)))
+        return chain(update, self._after_update())
+
+    def _after_update(self) -> Stream:
+        self._refund("sending")
+        yield from ()
+
+    @override
+    def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
+        return lambda key: wanted(key) and self._access.may_read(key)
+
+    @override
+    def _visible(self, prefix: str | None) -> Sequence[str] | None:
+        return None if prefix is None and self._access.reads_all else self._access.visible(prefix or "")
+
+    def _owns(self, lease: int | None) -> bool:
+        return lease is not None and self._machine.coordination.leases.owner(lease) == self._token.id
+
+    @override
+    def _lease_of_row(self, lease: int) -> int:
+        if lease not in self._aliases and not self._owns(lease):
+            self._aliases[lease] = self._next_alias()
+        return self._aliases.get(lease, lease)
+
+    @override
+    def _lease_state(self, lease: int) -> fx.LeaseState:
+        if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
+            return fx.LeaseState(lease, None)
+        state = super()._lease_state(lease)
+        shown = self._aliases.pop(lease, lease) if state.deadline is None else self._aliases.get(lease, lease)
+        return fx.LeaseState(shown, state.deadline)
+
+    @override
+    def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
+        lease = lease_of(self._machine.coordination, request, lock_name)
+        return super()._standing(request, lock_name) if lease is None or self._owns(lease) else fx.Standing(request)
+
+    @override
+    def _progress(self, is_whole: bool) -> fx.Progress:
+        progress = super()._progress(is_whole)
+        locks = [name for name in progress.transact_locks if self._access.allows(Touch("lock", name))]
+        return replace(progress, transact_locks=locks)
+
+    @override
+    def _check(self, query: Query) -> None:
+        super()._check(query)
+        try:
+            check_query(self._access, query)
+        except AccessDenied as error:
+            self._node.log_refusal(self._access.name, str(error))
+            raise
+
+    @override
+    def _answer_to(self, query: Query) -> fx.Answer:
+        return answer_for(self._access, self._node, query)
+
+
+def check_encoded(operation: cmd.Operation, options: Options) -> None:
+    """Raise `EncodingError` if a key or value of an operation is too large, or would make its readers fail (rule 3)."""
+    for key in operation.named_keys():
+        if len(key) > options.max_key_bytes:
+            raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")
+        if not _is_key(key):
+            raise EncodingError("these bytes are not a key")
+    for part in parts_of(operation):
+        if len(getattr(part, "prefix", "").encode()) > options.max_key_bytes:
+            raise EncodingError("a prefix is longer than the node's Options(max_key_bytes=...)")
+        for value in _values_of(part):
+            if len(value) > options.max_value_bytes + len(LABEL) + 256:
+                raise EncodingError(
+                    f"a value has {len(value):,} bytes, more than the node's Options(max_value_bytes=...)"
+                )
+            if not _is_value(value):
+                raise EncodingError("these bytes are not a value")
+
+
+def _values_of(part: object) -> Iterator[bytes]:
+    """Yield the encoded values in the fields of an operation, but not in the operations that it contains."""
+    if isinstance(part, cmd.Update):
+        yield from part.stored_values()
+    elif not (isinstance(part, cmd.Replace) and part.revision == 0):  # that stores nothing, and has a placeholder
+        fields = (getattr(part, name, None) for name in ("value", "expected", "by", "default"))
+        yield from (value for value in fields if value is not None)
+
+
+def _is_key(data: bytes) -> bool:
+    try:
+        return encode_key(decode_key(data)) == data
+    except EncodingError:
+        return False
+
+
+def _is_value(data: bytes) -> bool:
+    """A value of a custom codec can't be checked, because the node may not have that codec."""
+    if data.startswith(LABEL):
+        return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
+    try:
+        (decode if len(data) <= DECODED_MAX else _check_structure)(data)
+    except (EncodingError, msgspec.DecodeError, RecursionError) as error:
+        return isinstance(error.__cause__, KeyError)  # a time zone that this machine lacks
+    return True

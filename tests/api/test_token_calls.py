@@ -1,0 +1,269 @@
+"""Every public method works with an access token inside its prefixes, and is refused outside them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from itertools import count
+from typing import Any
+
+import pytest
+
+import replidict
+from replidict import AccessDenied, ReplicatedDict, aio
+from tests.support.clusters import STEADY, free_addresses
+from tests.support.wire import SECRET
+
+WRITES, READS = "write", "read"
+
+
+async def done(value: Any) -> Any:
+    """Finish a call of either interface."""
+    return await value if inspect.isawaitable(value) else value
+
+
+async def inside(manager: Any, body: Any = lambda entered: None) -> Any:
+    """Call `body` in the block of a context manager of either interface."""
+    if hasattr(manager, "__aenter__"):
+        async with manager as entered:
+            return await done(body(entered))
+    with manager as entered:
+        return await done(body(entered))
+
+
+async def take_job(d: Any, prefix: str, end: Any) -> None:
+    job = await done(d.queue(prefix).get(timeout=60))
+    await done(end(job))
+
+
+async def with_lease(d: Any, key: str) -> None:
+    await inside(d.lease(60), lambda lease: d.set(key, 1, lease=lease))
+
+
+async def lead(d: Any, name: str) -> None:
+    async def work(held: Any) -> None:
+        pass
+
+    await done(d.run_as_leader(name, work if isinstance(d, aio.AsyncDict) else lambda held: None).stop())
+
+
+async def acquire(lock: Any) -> None:
+    assert await done(lock.acquire(timeout=60))
+    await done(lock.release())
+
+
+def in_transaction(body: Any) -> Any:
+    return lambda d, k: d.transact(body, k)
+
+
+# Each call gets the dict and a name `k`. The key `k` has the value 1, the queue `k + "/jobs/"` has one job, and the
+# stream `k + "/log/"` has one entry.
+NAMING = {
+    "ReplicatedDict.__getitem__": (READS, lambda d, k: d[k]),
+    "ReplicatedDict.__contains__": (READS, lambda d, k: k in d),
+    "ReplicatedDict.get": (READS, lambda d, k: d.get(k, linearizable=True)),
+    "ReplicatedDict.versioned": (READS, lambda d, k: d.versioned(k)),
+    "ReplicatedDict.ttl": (READS, lambda d, k: d.ttl(k)),
+    "ReplicatedDict.watch": (READS, lambda d, k: inside(d.watch(k, snapshot=True), lambda watch: watch.next(60))),
+    "ReplicatedDict.leader": (READS, lambda d, k: blocking(d).leader(k)),
+    "ReplicatedDict.sub": (READS, lambda d, k: d.sub(k[:-1]).get(k[-1])),
+    "ReplicatedDict.__setitem__": (WRITES, lambda d, k: blocking(d).__setitem__(k, 2)),
+    "ReplicatedDict.__delitem__": (WRITES, lambda d, k: blocking(d).__delitem__(k)),
+    "ReplicatedDict.submit": (WRITES, lambda d, k: blocking(d).submit(k, 2).result()),
+    "ReplicatedDict.set": (WRITES, lambda d, k: d.set(k, 2, ttl=600)),
+    "ReplicatedDict.add": (WRITES, lambda d, k: d.add(k, 2)),
+    "ReplicatedDict.compare_and_set": (WRITES, lambda d, k: d.compare_and_set(k, 1, 2)),
+    "ReplicatedDict.replace": (WRITES, lambda d, k: d.replace(k, 2, revision=1)),
+    "ReplicatedDict.set_if": (WRITES, lambda d, k: d.set_if(k, 2, revision=None)),
+    "ReplicatedDict.setdefault": (WRITES, lambda d, k: d.setdefault(k, 2)),
+    "ReplicatedDict.increment": (WRITES, lambda d, k: d.increment(k, ttl=600)),
+    "ReplicatedDict.expire": (WRITES, lambda d, k: d.expire(k, 600)),
+    "ReplicatedDict.delete": (WRITES, lambda d, k: d.delete(k)),
+    "ReplicatedDict.pop": (WRITES, lambda d, k: d.pop(k)),
+    "ReplicatedDict.update": (WRITES, lambda d, k: d.update({"own/x": 1, k: 2})),
+    "ReplicatedDict.set_many": (WRITES, lambda d, k: d.set_many({k: 2}, ttl=600)),
+    "ReplicatedDict.delete_many": (WRITES, lambda d, k: d.delete_many([k])),
+    "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k).clear()),
+    "ReplicatedDict.lease": (WRITES, with_lease),
+    "ReplicatedDict.register": (WRITES, lambda d, k: inside(d.register(k, 2), lambda entry: entry.update(3))),
+    "ReplicatedDict.lock": (WRITES, lambda d, k: inside(d.lock(k), lambda held: d.set("own/x", 1, fence=held))),
+    "ReplicatedDict.semaphore": (WRITES, lambda d, k: inside(d.semaphore(k, 2))),
+    "ReplicatedDict.break_lock": (WRITES, lambda d, k: d.break_lock(k, token=1)),
+    "ReplicatedDict.run_as_leader": (WRITES, lead),
+    "ReplicatedDict.transaction": (WRITES, lambda d, k: inside(d.transaction(), lambda t: t.set(k, 2))),
+    "ReplicatedDict.transact": (WRITES, in_transaction(lambda t, k: t.update({"own/x": t[k], k: 2}))),
+    "ReplicatedDict.queue": (WRITES, lambda d, k: d.transact(lambda t: d.queue(k + "/jobs/").put(1, t))),
+    "ReplicatedDict.stream": (WRITES, lambda d, k: d.transact(lambda t: d.stream(k + "/log/").append(1, t))),
+    "Transaction.get": (READS, in_transaction(lambda t, k: (list(t), t.get(k)))),
+    "Transaction.versioned": (READS, in_transaction(lambda t, k: t.versioned(k))),
+    "Transaction.sub": (READS, in_transaction(lambda t, k: t.sub(k[:-1])[k[-1]])),
+    "Transaction.set": (WRITES, in_transaction(lambda t, k: t.set(k, 2, keep_ttl=True))),
+    "Transaction.set_many": (WRITES, in_transaction(lambda t, k: t.set_many({k: 2}, ttl=600))),
+    "Transaction.update": (WRITES, in_transaction(lambda t, k: t.update({k: 2}))),
+    "Transaction.setdefault": (WRITES, in_transaction(lambda t, k: t.setdefault(k + "/new", 2))),
+    "Transaction.increment": (WRITES, in_transaction(lambda t, k: t.increment(k))),
+    "Transaction.pop": (WRITES, in_transaction(lambda t, k: t.pop(k))),
+    "Transaction.delete_many": (WRITES, in_transaction(lambda t, k: t.delete_many([k]))),
+    "Transaction.clear": (WRITES, in_transaction(lambda t, k: t.sub(k).clear())),
+    "Lock.acquire": (WRITES, lambda d, k: acquire(d.lock(k, shared=True))),
+    "Lock.locked": (READS, lambda d, k: blocking(d).lock(k).locked()),
+    "Queue.put": (WRITES, lambda d, k: d.queue(k + "/jobs/").put(1, unique="once", delay=600)),
+    "Queue.get": (WRITES, lambda d, k: take_job(d, k + "/jobs/", lambda job: job.done())),
+    "Queue.retry": (WRITES, lambda d, k: d.queue(k + "/jobs/").retry(1)),
+    "Queue.cancel": (WRITES, lambda d, k: d.queue(k + "/jobs/").cancel(1)),
+    "Queue.destroy": (WRITES, lambda d, k: d.queue(k + "/jobs/").destroy()),
+    "Queue.counts": (READS, lambda d, k: blocking(d).queue(k + "/jobs/").counts()),
+    "Queue.scan": (READS, lambda d, k: blocking(d).queue(k + "/jobs/").scan()),
+    "Job.done": (WRITES, lambda d, k: take_job(d, k + "/jobs/", lambda job: d.transact(job.done))),
+    "Job.fail": (WRITES, lambda d, k: take_job(d, k + "/jobs/", lambda job: job.fail("no"))),
+    "Job.give_back": (WRITES, lambda d, k: take_job(d, k + "/jobs/", lambda job: job.give_back())),
+    "Stream.append": (WRITES, lambda d, k: d.stream(k + "/log/", keep=1).append(2)),
+    "Stream.destroy": (WRITES, lambda d, k: d.stream(k + "/log/").destroy()),
+    "Stream.read": (READS, lambda d, k: d.stream(k + "/log/").read()),
+    "Stream.last": (READS, lambda d, k: blocking(d).stream(k + "/log/").last),
+    "Stream.follow": (READS, lambda d, k: inside(d.stream(k + "/log/").follow(0), lambda entries: entries.next(60))),
+}
+
+READABLE = ["l/own/b", "l/flags/a", "l/own/a"]
+LISTING = {
+    "ReplicatedDict.__len__": (len, 3),
+    "ReplicatedDict.__iter__": (list, READABLE),
+    "ReplicatedDict.__reversed__": (lambda d: list(reversed(d)), READABLE[::-1]),
+    "ReplicatedDict.keys": (lambda d: list(d.keys()), READABLE),
+    "ReplicatedDict.values": (lambda d: list(d.values()), READABLE),
+    "ReplicatedDict.items": (lambda d: [key for key, _ in d.items()], READABLE),
+    "ReplicatedDict.copy": (lambda d: list(blocking(d).copy()), READABLE),
+    "ReplicatedDict.snapshot": (lambda d: d.snapshot(), {key: key for key in READABLE}),
+    "ReplicatedDict.scan": (lambda d: [key for key, _ in d.scan("l/", limit=2, reverse=True)], ["l/own/b", "l/own/a"]),
+    "ReplicatedDict.locks": (lambda d: [each.name for each in blocking(d).locks()], ["l/flags/lock"]),
+    "ReplicatedDict.queues": (lambda d: list(blocking(d).queues()), ["l/flags/jobs/"]),
+    "Transaction.keys": (lambda d: d.transact(lambda t: (len(t), list(t.keys()))), (3, READABLE)),
+    "Transaction.values": (lambda d: d.transact(lambda t: list(t.sub("l/").values())), READABLE),
+    "Transaction.items": (lambda d: d.transact(lambda t: len(t.items())), 3),
+    "Transaction.scan": (lambda d: d.transact(lambda t: t.scan("l/", after="l/flags/a", limit=1)), [("l/own/a",) * 2]),
+}
+
+REFUSED = {
+    "ReplicatedDict.popitem": lambda d: d.popitem(),
+    "ReplicatedDict.create_token": lambda d: d.create_token("more", write=""),
+    "ReplicatedDict.tokens": lambda d: d.tokens(),
+    "ReplicatedDict.revoke_token": lambda d: d.revoke_token("app"),
+    "ReplicatedDict.add_peer": lambda d: d.add_peer(blocking(d).status().address),
+    "ReplicatedDict.remove_peer": lambda d: d.remove_peer(blocking(d).status().address),
+    "ReplicatedDict.transfer_leadership": lambda d: d.transfer_leadership(),
+    "ReplicatedDict.backup": lambda d: d.backup("never-written"),
+    "Transaction.popitem": lambda d: d.transact(lambda t: t.sub("flags/").popitem()),
+}
+
+ALLOWED = {
+    "ReplicatedDict.status": lambda d: d.status().is_leader,
+    "ReplicatedDict.members": lambda d: d.members(),
+    "ReplicatedDict.revision": lambda d: d.revision,
+    "ReplicatedDict.wait_ready": lambda d: d.wait_ready(),
+    "ReplicatedDict.barrier": lambda d: d.barrier() or True,
+}
+
+LOCAL = {
+    "ReplicatedDict": "aio attach close connect on_stop restore",
+    "Transaction": "revision",
+    "Lock": "held name release",
+    "Job": "attempts lost number value wait_lost",
+}
+"""What doesn't ask the cluster, or only ends what a call above has begun."""
+
+
+def blocking(d: Any) -> Any:
+    """For a call that an `AsyncDict` lacks, or refuses to make through the node."""
+    return getattr(d, "sync", d)
+
+
+def test_every_public_method_is_tried():
+    """A new method must be added to one of the tables."""
+    listed = {*NAMING, *LISTING, *REFUSED, *ALLOWED}
+    listed |= {f"{kind}.{name}" for kind, names in LOCAL.items() for name in names.split()}
+    classes = {"ReplicatedDict": [ReplicatedDict, aio.AsyncDict], "Transaction": [replidict.Transaction]}
+    classes |= {name: [getattr(replidict, name), getattr(aio, name)] for name in ("Lock", "Queue", "Job", "Stream")}
+    classes["Lock"].append(replidict.Semaphore)
+    public = {f"{name}.{method}" for name, found in classes.items() for kind in found for method in dir(kind)}
+    assert {each for each in public if "._" not in each} <= listed <= public
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    [address] = free_addresses(1)
+    options = replidict.Options(election_timeout=STEADY.election_timeout, durability="process")
+    with ReplicatedDict(tmp_path_factory.mktemp("node"), address=address, secret=SECRET, options=options) as d:
+        d["flags/first"] = 1
+        yield d
+
+
+NUMBERS = count()
+
+
+@pytest.fixture(params=["copy", "no copy", "asyncio"])
+def connect(node, request):
+    """Connects with a new token."""
+    opened = []
+
+    def connect(**prefixes):
+        token = node.create_token(f"app {next(NUMBERS)}", **prefixes)
+        opened.append(ReplicatedDict.connect(node.status().address, token=token, copy=request.param != "no copy"))
+        return opened[-1].aio if request.param == "asyncio" else opened[-1]
+
+    yield connect
+    for d in opened:
+        d.close()
+
+
+def test_calls_that_name_something(node, connect):
+    """A call works under a prefix that allows it. Otherwise it names the token and the key, and changes nothing."""
+    d = connect(read="flags/", write="own/")
+
+    async def try_all():
+        for name, (needs, call) in NAMING.items():
+            for prefix in ("own/", "flags/", "other/"):
+                key = f"{prefix}{next(NUMBERS)}"
+                with node.transaction() as t:
+                    t[key] = 1
+                    node.queue(key + "/jobs/").put(1, t)
+                    node.stream(key + "/log/").append(1, t)
+                await done(d.barrier())
+                if prefix == "own/" or (prefix, needs) == ("flags/", READS):
+                    await done(call(d, key))
+                    continue
+                before = node.revision
+                with pytest.raises(AccessDenied, match=f"the token 'app .*'{key}"):
+                    await done(call(d, key))
+                assert node.revision == before and not node.leader(key), name
+
+    asyncio.run(try_all())
+
+
+def test_listings_show_only_what_may_be_read(node, connect):
+    """This includes counts, locks and queues."""
+    node.sub("l/").clear()
+    node.update({key: key for key in ("l/own/b", "l/other", "l/flags/a", 7, "l/own/a", "l/zz")})
+    for prefix in ("l/flags/jobs/", "l/other/jobs/"):
+        node.queue(prefix).cancel(node.queue(prefix).put(1))
+    with node.lock("l/flags/lock"), node.lock("l/other/lock"):
+        d = connect(read="l/flags/", write="l/own/")
+
+        async def try_all():
+            for name, (call, expected) in LISTING.items():
+                assert await done(call(d)) == expected, name
+
+        asyncio.run(try_all())
+
+
+def test_calls_about_the_cluster(connect):
+    """A token may look at the cluster, but not change it, and may not touch the whole dict."""
+    d = connect(read="", write="own/")
+
+    async def try_all():
+        for name, call in ALLOWED.items():
+            assert await done(call(d)) or name.endswith("barrier"), name
+        for call in (*REFUSED.values(), lambda d: d.clear(), lambda d: d.set(7, 1)):
+            with pytest.raises(AccessDenied, match="the token 'app "):
+                await done(call(d))
+
+    asyncio.run(try_all())
