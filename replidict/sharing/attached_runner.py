@@ -362,6 +362,11 @@ class AttachedRunner(RemoteRunner):
     # -- closing ------------------------------------------------------------------------------------------------------
 
     @override
+    def _release(self) -> None:
+        if self.closes_later:
+            self._disconnect(0.0)
+
+    @override
     def _after_stop(self, has_stopped: bool) -> None:
         """If no other process uses the dict, the directory is no longer locked when this returns."""
         starting, self._starting = self._starting, None
@@ -374,14 +379,16 @@ class AttachedRunner(RemoteRunner):
             if has_stopped:
                 offer.thread.join(LEAVE_WITHIN)
         if has_stopped:
-            self._await_end()
+            discovers = self._settings is not None and self._settings.discover is not None
+            self._disconnect(LEAVE_WITHIN + (HAND_OVER_WITHIN if discovers else 0.0))
+        elif self._is_released:
+            self._disconnect(0.0)
 
-    def _await_end(self) -> None:
-        """If no other program is attached to the node process, wait until that process has released the directory."""
+    def _disconnect(self, seconds: float) -> None:
+        """Close the connections to the node process. If no other program is attached to that process, wait up to
+        `seconds` until it has released the directory."""
         unused, self._unused = self._unused, None
         left, self._link.left = self._link.left, None
-        discovers = self._settings is not None and self._settings.discover is not None
-        seconds = LEAVE_WITHIN + (HAND_OVER_WITHIN if discovers else 0.0)
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):
