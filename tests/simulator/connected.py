@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from replidict.copy.locks import HELD, LockSpec
+from replidict.copy.watch_history import History
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
@@ -125,6 +126,8 @@ class Listeners:
         """The machines behind each name that stands for several."""
         self.serving: dict[str, ConnectedProcesses] = {}
         self.ends: dict[str, list[SimulatedEnd]] = {}
+        self.histories: dict[tuple[str, str], History] = {}
+        """For each process and address, the watch history of the node that the process has last called there."""
         for machine in world.machines.values():
             self.add(machine)
 
@@ -169,6 +172,7 @@ class Listeners:
         theirs.other = ours
         self.ends[address].append(theirs)
         if node is not None:
+            self.histories[ours.name, address] = node.history
             ours.post(partial(theirs.post, opened))
         elif machine.powered:
             theirs.close()
@@ -188,7 +192,7 @@ class ConnectedProcess:
     ) -> None:  # fmt: skip
         """`copy` has the prefixes to copy, or None for all keys."""
         self.name = self.address = name
-        self._listeners, self._world, self._rate = listeners, listeners.world, rate
+        self.listeners, self._world, self._rate = listeners, listeners.world, rate
         self.node: RemoteCopy | None = None
         self.on_start: list[Callable[[], None]] = []
         self.on_end: list[Callable[[], None]] = []
@@ -231,12 +235,12 @@ class ConnectedProcess:
         return (shown - self._offset) / self._rate
 
     def resolve(self, address: str) -> list[str]:
-        return self._listeners.names.get(address, [address])
+        return self.listeners.names.get(address, [address])
 
     def dial(self, address: str, target: str, on_message: Callable[[bytearray], None]) -> SimulatedEnd:
         end = SimulatedEnd(self._world, self.rng, self.name, self.clock, self.run)
         end.listen(on_message, lambda: None)
-        self._listeners.connect(end, target, self.rng)
+        self.listeners.connect(end, target, self.rng)
         return end
 
     def tick(self) -> None:
@@ -250,7 +254,7 @@ class ConnectedProcess:
     def move_to(self, listeners: Listeners) -> None:
         """Carry on in another world, whose machines have the same addresses. Its time must not be earlier."""
         assert listeners.world.loop.now >= self._world.loop.now
-        self._listeners, self._world, self._timer = listeners, listeners.world, None
+        self.listeners, self._world, self._timer = listeners, listeners.world, None
         self.run(partial(self.link.move_on, "it was away"))
 
     def resume(self) -> None:

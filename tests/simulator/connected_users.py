@@ -10,7 +10,7 @@ Rules:
 4. It opens watches at any time, also while it has no node. A watch gets every change once, or `HistoryLost` if a node
    really lacks changes that it needs.
 5. It pins keys, as a registration does. A pinned key is copied from the next read through the node on.
-6. Whenever its copy is as far as its node, both agree on deadlines and on what has become of its requests for locks.
+6. Whenever it has applied the same log entry as its node, both agree on the deadlines and on the state of its locks.
 """
 
 from __future__ import annotations
@@ -69,8 +69,9 @@ class ConnectedClient(Client):
 class Watch:
     """A watch of a connected process (rule 4)."""
 
-    def __init__(self, process: ConnectedProcess, interest: Interest, after: int) -> None:
-        self._process, self._interest, self.revision = process, interest, after
+    def __init__(self, user: User, interest: Interest, after: int) -> None:
+        self._user, self._interest, self.revision = user, interest, after
+        self._process = process = user.process
         self._cluster = cluster_of(process)
         self._name = f"a watch of {process.name} on {interest.key or interest.prefix!r}"
         self._is_woken = True
@@ -93,7 +94,7 @@ class Watch:
                 self._cursor.passed(found)
         except HistoryLost as lost:
             self._cluster.trace.note(self._name, "lost", lost)
-            if self.revision >= lost.oldest:
+            if self.revision >= self._user.dropped:
                 raise Violation("watch", f"{self._name}, at {self.revision}, lost nothing: {lost}") from None
             self.losses += 1
             self.revision = copy.revision
@@ -114,6 +115,9 @@ class User:
         self.process, self._copy, self._keys = process, process.copy, workload.keys
         self._cluster, self._rng = cluster_of(process), random.Random(f"{process.cluster.seed} {process.name} user")
         self._seen = 0  # the highest revision that the process has seen
+        self.dropped = 0
+        """The newest revision whose changes were missing from a history that its watches have depended on."""
+        self._history = self._copy.history
         self._compared = -1
         self._is_asking = self._stopped = False
         self._lasting: list[Watch] = []
@@ -130,7 +134,7 @@ class User:
 
     def keep_watching(self, interest: Interest) -> Watch:
         """Open a watch that stays open."""
-        self._lasting.append(watch := Watch(self.process, interest, self._copy.revision))
+        self._lasting.append(watch := Watch(self, interest, self._copy.revision))
         return watch
 
     @property
@@ -151,9 +155,9 @@ class User:
         while len(self._watches) > rng.randrange(4):
             self._watches.pop(rng.randrange(len(self._watches))).close()
         try:
-            self._watches.append(Watch(self.process, interest, max(self._copy.revision - rng.choice((0, 0, 5)), 0)))
+            self._watches.append(Watch(self, interest, max(self._copy.revision - rng.choice((0, 0, 5)), 0)))
         except HistoryLost:
-            self._watches.append(Watch(self.process, interest, self._copy.revision))
+            self._watches.append(Watch(self, interest, self._copy.revision))
 
     def _pin(self) -> None:
         """Pin another key (rule 5)."""
@@ -211,8 +215,16 @@ class User:
             self._check_keys()
             self._compare_with_node()
         self._cluster.checker.states.fresh(self.process, self.process.link.fresh_as_of, machine.applied_index)
+        self._look_at_histories()
         for watch in self._all_watches:
             watch.read_all()
+
+    def _look_at_histories(self) -> None:
+        """Update `dropped`. A full copy has a history of its own. A partial one depends on that of its node."""
+        process, before = self.process, self._history
+        if self._copy.prefixes is not None:
+            self._history = process.listeners.histories.get((process.name, process.link.address), before)
+        self.dropped = max(self.dropped, before.oldest, self._history.oldest)
 
     def _check_keys(self) -> None:
         copy, items = self._copy, self._copy.machine.items
@@ -236,7 +248,9 @@ class User:
             standing = standing_in(state, request.number, request.name)
             expected = WAITING if standing.waits else OVER if standing.token is None else HELD
             if request.state in (WAITING, HELD) and request.state is not expected:
-                raise Violation("one holder", f"{name} takes its request for {request.state.value}: it is {standing}")
+                raise Violation(
+                    "one holder", f"{name} has a request {request.state.value}, but its node has {standing}"
+                )
 
     def stop(self) -> None:
         """Start nothing new."""

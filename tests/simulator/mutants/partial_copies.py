@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from replidict.copy import effects as fx
+from replidict.copy.effects import Watching
 from replidict.copy.locks import LockRequests, standing_in
 from replidict.remote.partial_copy import PartialCopy
 from replidict.server import effect_feed
@@ -83,6 +84,19 @@ def watches_continue_where_they_were() -> Replacements:
 
     original = EffectFeed.subscribe
     yield EffectFeed, "subscribe", subscribe
+
+
+@mutant("remote_watches 2", 40, connected=True)
+def watches_are_lost_only_with_the_history() -> Replacements:
+    """After a failover, a watch that is behind gets `HistoryLost`, although the new node has its changes."""
+    original = EffectFeed._events
+
+    def events(self: EffectFeed, number: int, is_new: bool) -> object:
+        if is_new and self._watches[number].revision < (newest := self._node.history.newest):
+            return iter([Watching(number, newest)])
+        return original(self, number, is_new)
+
+    yield EffectFeed, "_events", events
 
 
 @mutant("partial_copy 3", scenario=scenarios.a_watch_is_opened_during_a_failover)
