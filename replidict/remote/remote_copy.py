@@ -112,8 +112,8 @@ class RemoteCopy(DictCopy):
             return self.link.unreachable(seconds)
         return ReadTimeout(
             f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s. If the node is "
-            "only busy, use a longer timeout. If it was killed or lost power, no leader told it yet whether its copy "
-            f"is as new as what it showed before: check {self.needed}"
+            "only busy, use a longer timeout. If it has restarted after a crash, it waits for a leader to confirm that "
+            f"its copy is current: check {self.needed}"
         )
 
     @property

@@ -201,7 +201,7 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
     with served(tmp_path / "d"), opened(tmp_path / "d") as d:
         assert (d.status().sharing, d.status().keys) == ("attached", 1)
         assert d.backup(tmp_path / "backup").keys == 1
-        with pytest.raises(ReadTimeout, match="no leader told it"):
+        with pytest.raises(ReadTimeout, match="waits for a leader to confirm"):
             d.get("a", timeout=0.1)
         monkeypatch.setattr(NodeLink, "route", lambda self: None)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
