@@ -10,14 +10,13 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from replidict import ReplicatedDict
-from tests.support.clusters import EACH_COPY, KINDS, QUICK, Dict, alone
+from tests.support.clusters import KINDS, QUICK, Dict, Opener, alone, opener
 from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.wire import Certificates
 from tests.support.wire_nets import Net, a_net
@@ -118,31 +117,25 @@ def d(tmp_path: Path) -> Iterator[Dict]:
 
 
 @pytest.fixture(params=KINDS)
+def open_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opener]:
+    """A function that opens a dict, for a test that opens or closes it itself. The test runs with each kind of dict."""
+    with opener(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as function:
+        yield function
+
+
+@pytest.fixture(params=KINDS)
 def any_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """Like `d`, but the test runs with each kind of dict."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened
 
 
-@contextmanager
-def for_a_module(folders: pytest.TempPathFactory, kind: str) -> Iterator[Dict]:
-    with alone(folders.mktemp("alone") / "n", kind, options=QUICK, timeout=60.0) as opened:
-        opened.submit("k", 0).result()  # starts the threads that would otherwise count as a test's leak
-        del opened["k"]
-        yield opened
-
-
 @pytest.fixture(scope="module", params=KINDS)
 def dict_of_module(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """A dict that the tests of a module share. They run with each kind of dict."""
-    with for_a_module(tmp_path_factory, request.param) as opened:
-        yield opened
-
-
-@pytest.fixture(scope="module", params=EACH_COPY)
-def dict_of_each_copy(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    """Like `dict_of_module`, but only for the kinds in `EACH_COPY`."""
-    with for_a_module(tmp_path_factory, request.param) as opened:
+    with alone(tmp_path_factory.mktemp("alone") / "n", request.param, options=QUICK, timeout=60.0) as opened:
+        opened.submit("k", 0).result()  # starts the threads that would otherwise count as a test's leak
+        del opened["k"]
         yield opened
 
 

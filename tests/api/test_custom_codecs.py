@@ -125,16 +125,16 @@ def test_only_an_unused_dict_becomes_fully_labelled():
         assert machine.is_fully_labelled() is state_machine.reloaded(machine).is_fully_labelled() is expected
 
 
-def test_reopening_with_another_codec(tmp_path):
+def test_reopening_with_another_codec(tmp_path, open_dict):
     """The error names the key and the cause, and the value stays. The right codec still reads it, also from a
     backup."""
-    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+    with open_dict() as d:
         d["built-in"] = 50
-    with ReplicatedDict(tmp_path / "d", options=QUICK, codec=JSON) as d:
+    with open_dict(codec=JSON) as d:
         d["json"] = 7
         with pytest.raises(DecodingError, match=r"'built-in'.*written with the built-in codec"):
             d["built-in"]
-    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+    with open_dict() as d:
         for read in (d.get, d.pop, d.setdefault, d.versioned, lambda key: d.popitem(), lambda key: d.scan(key)):
             with pytest.raises(DecodingError, match=r"'json'.*custom codec") as caught:
                 read("json")
@@ -151,9 +151,9 @@ def test_reopening_with_another_codec(tmp_path):
             d["built-in"]
 
 
-def test_the_label_does_not_count_towards_the_limit(tmp_path):
+def test_the_label_does_not_count_towards_the_limit(open_dict):
     """A value that had the maximum size before there were labels still fits."""
-    with ReplicatedDict(tmp_path, codec=FORMATS["bytes"], options=Options(max_value_bytes=100)) as d:
+    with open_dict(codec=FORMATS["bytes"], options=Options(max_value_bytes=100)) as d:
         d["k"] = bytes(100)
         with pytest.raises(EncodingError, match="a value of 101 bytes"):
             d["k"] = bytes(101)

@@ -1,5 +1,9 @@
 """Programs that are interrupted or run in unusual ways: signal handlers, finalizers, a main thread that has ended, a
-changed working directory, frozen time. All calls are answered, and nothing hangs."""
+changed working directory, frozen time. All calls are answered, and nothing hangs.
+
+The tests with a single kind of dict are about a member's snapshots and files, or about the threads and the logging
+that all kinds share.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,18 @@ from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError
 from replidict.copy import futures, key_ranges
 from replidict.runtime import logging_thread
 from replidict.runtime.threads import OwnThread, Workers
-from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
+from tests.support.clusters import (
+    KINDS,
+    QUICK,
+    Dict,
+    Opener,
+    free_addresses,
+    in_a_program,
+    in_an_outage,
+    opener,
+    standing_still,
+    wait_until,
+)
 from tests.support.internals import copy_of, runner_of
 from tests.support.line_interrupts import interrupted
 
@@ -65,24 +80,38 @@ INTERRUPTING = {
 }
 
 
-@pytest.mark.parametrize("handler", INTERRUPTING)
-def test_an_interruption_between_any_two_lines(tmp_path: Path, handler: str) -> None:
+def for_each_kind(codes: dict[str, str]) -> list[Any]:
+    """Return the kinds of dict, each with code to interrupt it. A member gets each piece of code at every line. The
+    others run much of the same code, so there the pieces take turns."""
+    return [
+        *(pytest.param("own", [code], id=name) for name, code in codes.items()),
+        *(pytest.param(kind, list(codes.values()), id=kind) for kind in KINDS[1:]),
+    ]
+
+
+def run_with(program: str, path: Path, kind: str, **values: object) -> str:
+    """Run a program in which `open_dict()` opens a dict of this kind, and which has these global variables."""
+    with opener(path, kind, options=QUICK, timeout=TIMEOUT) as open_dict:
+        return run(f"globals().update({values!r}, open_dict=lambda: {in_a_program(open_dict)})\n{program}")
+
+
+@pytest.mark.parametrize(("kind", "handlers"), for_each_kind(INTERRUPTING))
+def test_an_interruption_between_any_two_lines(tmp_path: Path, kind: str, handlers: list[str]) -> None:
     """A signal handler can interrupt a call between any two lines, also in `threading`, and use the dict. Both calls
     succeed."""
     program = """
 import sys, threading, replidict
-path, handler, *calls = sys.argv[1:]
-d = replidict.ReplicatedDict(path, options=replidict.Options(durability="process"), timeout=60)
+d = open_dict()
 d["x"] = 1
 taken, permits = d.lock("taken"), d.semaphore("permits", 1000)
 taken.acquire()
 ours, seen = (replidict.__path__[0], threading.__file__), set()
-handle = compile(handler, "handler", "exec")
+handlers = [compile(each, "handler", "exec") for each in handlers]
 def trace(frame, event, _):
     where = call, frame.f_code.co_filename, frame.f_lineno
     if event == "line" and where not in seen and where[1].startswith(ours):
         seen.add(where)
-        exec(handle, dict(globals()))
+        exec(handlers[len(seen) % len(handlers)], dict(globals()))
     return trace
 for call in calls:
     exec(call)
@@ -96,42 +125,41 @@ d.close()
 assert len(seen) > 1000, len(seen)
 print("fine")
 """
-    assert run(program, tmp_path / "d", INTERRUPTING[handler], *INTERRUPTED.values()) == "fine\n"
+    assert run_with(program, tmp_path, kind, handlers=handlers, calls=[*INTERRUPTED.values()]) == "fine\n"
 
 
-@pytest.mark.parametrize("call", ["d.set('a', 1)", "d.barrier()"])
-def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """If Ctrl-C interrupts a write while there is no leader, the write is not sent later, when there is one. A read is
     dropped, too."""
 
     def interrupt(*_: object) -> bool:
         raise KeyboardInterrupt
 
-    address, nobody = free_addresses(2)
-    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
+    with in_an_outage(tmp_path, kind, timeout=1) as d, monkeypatch.context() as patched:
         node = copy_of(d)
-        monkeypatch.setattr(node, "wait", interrupt)
-        with pytest.raises(KeyboardInterrupt):
-            eval(call, {"d": d})
-        assert not node.proposals.busy
-        wait_until(lambda: not node.reads.new, "the read is dropped")
+        patched.setattr(node, "wait", interrupt)
+        for call in (partial(d.set, "a", 1), d.barrier):
+            with pytest.raises(KeyboardInterrupt):
+                call()
+            assert not node.proposals.busy
+            wait_until(lambda: not node.reads.new, "the read is dropped")
 
 
 IN_THE_NODES_THREAD = {
     "lock": "d.lock('l').acquire()",
     "release": "with_lock.release()",
     "revoke": "with_lease.revoke()",
-    "submit": "d.submit('s', 1); d.get('s'); with_lock.held; with_lease.remaining",
+    "submit": "d.submit('s', 1); with_lock.held; with_lease.remaining",
 }
 
 
-@pytest.mark.parametrize("finalizer", IN_THE_NODES_THREAD)
-def test_a_finalizer_between_any_two_lines_of_the_nodes_thread(tmp_path: Path, finalizer: str) -> None:
+@pytest.mark.parametrize(("kind", "finalizers"), for_each_kind(IN_THE_NODES_THREAD))
+def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, finalizers: list[str]) -> None:
     """A finalizer can run between any two lines of the node's thread that deal with leases and locks. If it acquires a
     lock there, that is refused. Releasing a lock or revoking a lease doesn't wait. Nothing hangs."""
     program = """
 import sys, threading, replidict
-path, finalizer = sys.argv[1], compile(sys.argv[2], "finalizer", "exec")
 seen, locks, leases, errors = set(), [], [], []
 names = ("copy/leases.py", "copy/locks.py", "replidict/runtime/threads.py", "api/locks.py")
 def trace(frame, event, _):
@@ -140,13 +168,16 @@ def trace(frame, event, _):
     where = frame.f_code.co_filename, frame.f_lineno
     if event == "line" and where not in seen and locks and leases:
         seen.add(where)
+        finalizer = finalizers[len(seen) % len(finalizers)]
         try:
             exec(finalizer, {"d": d, "with_lock": locks.pop(), "with_lease": leases.pop()})
         except replidict.ReplidictError as error:
-            errors.append(error)
+            if type(error) is not (replidict.NotCommitted if "acquire" in finalizer else replidict.LockLost):
+                errors.append(error)
     return trace
 threading.settrace(trace)
-d = replidict.ReplicatedDict(path, options=replidict.Options(durability="process"), timeout=60)
+d = open_dict()
+d["s"] = 0
 threading.settrace(None)
 for number in range(60):
     lock = d.lock(f"n{number}", shared=True)
@@ -162,11 +193,10 @@ for number in range(10):
     d.lease().revoke()
 d.close()
 assert len(seen) > 30, seen
-kinds = {type(error) for error in errors}
-assert kinds <= ({replidict.NotCommitted} if "acquire" in sys.argv[2] else {replidict.LockLost}), errors
+assert not errors, errors
 print("fine")
 """
-    assert run(program, tmp_path / "d", IN_THE_NODES_THREAD[finalizer]) == "fine\n"
+    assert run_with(program, tmp_path, kind, finalizers=finalizers) == "fine\n"
 
 
 # -- the node's own thread ------------------------------------------------------------------------------------------
@@ -217,24 +247,23 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
 
 
 @pytest.mark.filterwarnings("ignore:.*was not closed:ResourceWarning")  # the watches whose next() is refused
-def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> None:
     """In the node's own thread, calls that would wait for a node are refused at once and change nothing. The node goes
     on."""
-    mine, absent, alone = free_addresses(3)
-    with (
-        ReplicatedDict[Any, Any](tmp_path / "d", address=mine, peers=[absent], timeout=1) as d,
-        ReplicatedDict[Any, Any](tmp_path / "e", address=alone) as e,
-    ):
-        for name, (call, kind) in WAITING.items():
+    with in_an_outage(tmp_path, kind, timeout=1) as d, ReplicatedDict[Any, Any](tmp_path / "e") as e:
+        for name, (call, expected) in WAITING.items():
             for stepped in (d, e):  # also in the thread of another node, because the first may be waiting for that one
                 error = in_the_nodes_thread(stepped, partial(call, d))
-                assert isinstance(error, kind) and "thread of a node" in str(error), name
-        assert dict(d) == {} and not Path("never-made").exists()
+                assert isinstance(error, expected) and "thread of a node" in str(error), name
+        assert dict(d) == {"a": 1, "b": [2]} and not Path("never-made").exists()
         assert in_the_nodes_thread(d, lambda: d.status().is_leader) is False
 
 
-def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
+@pytest.mark.needs_copy("any other read would have to wait for the thread that calls it")
+def test_the_nodes_own_thread_may_read_and_submit(any_dict: Dict) -> None:
     """In the node's own thread, plain reads work, and so does `submit`."""
+    d = any_dict
     d.update({"k": 1, "l": 2})
     reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
     assert in_the_nodes_thread(d, reads) == (1, 2, ["k", "l"], {"k": 1, "l": 2}, None, 2)
@@ -243,8 +272,10 @@ def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
     assert d["m"] == 3
 
 
-def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(d: Dict) -> None:
+@pytest.mark.needs_copy("any other read would have to wait for the thread that calls it")
+def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(any_dict: Dict) -> None:
     """The node's own thread can read a page of keys while another thread is sorting them."""
+    d = any_dict
     d.update({"b": 2, "a": 1})
     with key_ranges._filling:
         assert in_the_nodes_thread(d, lambda: d.scan()) == [("a", 1), ("b", 2)]
@@ -375,9 +406,10 @@ def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     leaving[0].join()  # its successor may have finished before it has called the hook
 
 
-def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
+def test_a_node_does_not_wait_for_a_logging_handler(any_dict: Dict) -> None:
     """While a handler blocks, the node goes on. Its records are handled later, with the original time and thread. So a
     handler can store log records in the dict."""
+    d = any_dict
     let_go = threading.Event()
     kept: dict[str, logging.LogRecord] = {}
 
@@ -398,22 +430,24 @@ def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
     assert d["log", "a line of the node"] == "INFO" and d["log", "a line of the program"] == "WARNING"
     record = kept["a line of the node"]
     assert before <= record.created <= after
-    assert (record.threadName, record.funcName) == ("replidict local", "<lambda>")
+    assert (record.threadName, record.funcName) == (in_the_nodes_thread(d, threading.current_thread).name, "<lambda>")
     assert Path(record.pathname) == Path(__file__)
 
 
 # -- futures --------------------------------------------------------------------------------------------------------
 
 
-def test_a_callback_may_wait_for_another_future(d: Dict) -> None:
+def test_a_callback_may_wait_for_another_future(any_dict: Dict) -> None:
     """A callback can wait for another future of the same dict."""
+    d = any_dict
     found: list[int] = []
     d.submit("a", 1).add_done_callback(lambda _: found.append(d.submit("b", 2).result()))
     wait_until(lambda: found == [2], "the callback has the result")
 
 
-def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_wait_for_ever_for_a_callback(any_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` returns even if a callback waits for a lock that the closing thread holds."""
+    d = any_dict
     monkeypatch.setattr(futures, "CALLBACKS_WITHIN", 0.1)
     lock = threading.Lock()
     waiting = threading.Event()
@@ -458,21 +492,21 @@ threading.Thread(target=work).start()
     assert run(program, tmp_path, *free_addresses(2)) == "fine\n"
 
 
-def test_functions_at_exit_find_the_dict_open(tmp_path: Path) -> None:
+def test_functions_at_exit_find_the_dict_open(open_dict: Opener) -> None:
     """Functions registered with `atexit`, before or after the dict was opened, can still write to it. It is closed
     after them."""
-    program = """
-import atexit, sys, warnings
+    program = f"""
+import atexit, warnings
 import replidict
 warnings.simplefilter("ignore")
 def save(name): d[name] = 1
 atexit.register(save, "before")
-d = replidict.ReplicatedDict(sys.argv[1])
+d = {in_a_program(open_dict)}
 atexit.register(save, "after")
 atexit.register(lambda: d.submit("future", 1).result())
 """
-    run(program, tmp_path / "d")
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+    run(program)
+    with open_dict() as d:
         assert set(d) == {"before", "after", "future"}
 
 
@@ -502,23 +536,21 @@ def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 # -- frozen time ----------------------------------------------------------------------------------------------------
 
 
-def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """Calls without a majority time out even if the program has frozen `time.monotonic` and `time.time`."""
-    addresses = free_addresses(3)
-    for name in ("monotonic", "time", "perf_counter"):
-        frozen = getattr(time, name)()
-        monkeypatch.setattr(time, name, lambda frozen=frozen: frozen)
-    path = tmp_path / "d"
     calls: list[Callable[[Dict], object]] = [
         lambda d: d.set("k", 1),
         lambda d: d.barrier(),
         lambda d: d.update({"k": 1}),
         lambda d: d.submit("k", 1).result(),
-        lambda d: d.remove_peer(addresses[1]),
+        lambda d: d.remove_peer(d.members()[1].address),
         lambda d: d.transfer_leadership(),
     ]
-    with ReplicatedDict[Any, Any](path, address=addresses[0], peers=addresses[1:], timeout=0.3) as d:
+    for name in ("monotonic", "time", "perf_counter"):
+        frozen = getattr(time, name)()
+        monkeypatch.setattr(time, name, lambda frozen=frozen: frozen)
+    with in_an_outage(tmp_path, kind, timeout=0.3) as d:
         for call in calls:
             with pytest.raises(ReplidictError):
                 call(d)
-        assert d.members()

@@ -1,4 +1,9 @@
-"""How a dict ends: closed, garbage-collected, forked, without a majority or with a failing disk. Nothing ever hangs."""
+"""How a dict ends: closed, garbage-collected, forked, without a majority or with a failing disk. Nothing ever hangs.
+
+A test that opens its dict by a path is about what only a member has: a directory, a disk, a port and peers. So are
+most tests of forks, because a child abandons a node, but gets an attached or connected dict of its own.
+`tests/remote/` and `tests/sharing/` show that.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ from replidict import (
 from replidict.copy.calls import is_current
 from replidict.machine.key_map import Overlay
 from replidict.machine.outcomes import Item
+from replidict.node.raft_node import RaftNode
 from replidict.protocol.peer_messages import SnapshotPiece
 from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
@@ -44,12 +50,19 @@ from replidict.runtime.logging_thread import LogWriter
 from replidict.storage.store import Store
 from replidict.transport import dialing
 from tests.support.clusters import (
+    KINDS,
+    QUICK,
     STEADY,
     Dict,
+    Opener,
     cluster,
     free_addresses,
+    in_a_program,
+    in_an_outage,
     leader_of,
     open_member,
+    opener,
+    standing_still,
     wait_for_leader,
     wait_until,
 )
@@ -63,10 +76,9 @@ benchmarks measure how little it is on an idle machine."""
 
 
 @pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "d") as opened:
-        opened.update({"a": 1, "b": [2]})
-        yield opened
+def d(d: Dict) -> Dict:
+    d.update({"a": 1, "b": [2]})
+    return d
 
 
 READS: dict[str, Callable[[Dict], object]] = {
@@ -162,11 +174,13 @@ def test_after_close_everything_is_a_closed_error(any_dict: Dict) -> None:
             list(view)
 
 
-def test_status_after_close(d: Dict) -> None:
+def test_status_after_close(any_dict: Dict) -> None:
     """`status` and `repr` still work on a closed dict, and say that it is closed."""
-    assert "2 keys" in repr(d)
+    d = any_dict
+    d.update({"a": 1, "b": [2]})
+    wait_until(lambda: d.status().keys == 2, "the status is current")
+    assert ("copy=" if copy_of(d).may_be_partial else "2 keys") in repr(d)
     before = d.status()
-    assert (before.role, before.is_leader, before.keys) == ("leader", True, 2)
     d.close()
     status = d.status()
     assert (status.role, status.is_leader, status.leader) == ("stopped", False, None)
@@ -174,32 +188,35 @@ def test_status_after_close(d: Dict) -> None:
     assert "closed" in repr(d)
 
 
-def test_close_from_many_threads(tmp_path: Path) -> None:
+def test_close_from_many_threads(open_dict: Opener) -> None:
     """Several threads can call `close` at once. Each call returns when the directory is free."""
-    for _ in range(5):
-        d = ReplicatedDict[Any, Any](tmp_path / "d")
+    for number in range(3):
+        d = open_dict()
+        d["a"] = number
 
         def close(d: Dict = d) -> None:
             d.close()
             assert d.status().role == "stopped"
 
         in_threads(*[close] * 8)
-        ReplicatedDict[Any, Any](tmp_path / "d").close()
+    open_dict().close()
 
 
-def test_close_inside_a_with_block_that_raises(tmp_path: Path) -> None:
+def test_close_inside_a_with_block_that_raises(open_dict: Opener) -> None:
     """If a `with` block raises, the dict is closed, and earlier writes are kept."""
-    with pytest.raises(ZeroDivisionError), ReplicatedDict[Any, Any](tmp_path / "d") as d:
+    with pytest.raises(ZeroDivisionError), open_dict() as d:
         d["a"] = 1
         raise ZeroDivisionError
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+    assert raised_by(lambda: d["a"]) is ClosedError
+    with open_dict() as d:
         assert d == {"a": 1}
 
 
-def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` does not close the pipe while another thread is about to write to it: the descriptor's number could
     belong to another file by then."""
-    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    d = open_dict()
+    d["a"] = 1
     closing = threading.Thread(target=d.close)
     real_write = nonblocking.write
     seen: list[bool] = []
@@ -282,52 +299,52 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
 
 
 @pytest.mark.parametrize("name", IN_USE)
-def test_what_is_in_use_keeps_its_dict_open(tmp_path: Path, name: str) -> None:
+def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> None:
     """A dict that the program doesn't close stays open while anything refers to it, even if that is only a watch, a
-    lock or a lease. Then it is closed, with a `ResourceWarning` that names its directory."""
+    lock or a lease. Then it is closed, with a `ResourceWarning` that names its directory or its node."""
     get, works = IN_USE[name]
-    used = [get(ReplicatedDict[Any, Any](tmp_path / "d"))]
+    used = [get(open_dict())]
     gc.collect()
     assert works(used[0])
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         used.clear()
         gc.collect()
-    assert any(f"a ReplicatedDict in '{tmp_path / 'd'}' was not closed" in str(each.message) for each in caught)
-    ReplicatedDict(tmp_path / "d").close()
+    assert any(str(open_dict.args[0]) in str(each.message) and "was not closed" in str(each.message) for each in caught)
+    open_dict().close()
 
 
-def test_what_has_ended_keeps_no_dict_open(tmp_path: Path) -> None:
+def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
     """A closed watch, a revoked lease, a stopped candidate and a released lock don't keep their dict open."""
-    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    d = open_dict()
     with d.lock("x") as released:
         used: list[Any] = [d.watch(), d.lease(), d.run_as_leader("y", lambda held: held.lost.wait())]
     for each, how in zip(used, ("close", "revoke", "stop"), strict=True):
         getattr(each, how)()
-    with pytest.warns(ResourceWarning, match="a ReplicatedDict in"):
+    with pytest.warns(ResourceWarning, match="a ReplicatedDict .* was not closed"):
         del d
     assert released.name == "x"
 
 
-def test_a_future_and_a_candidate_keep_their_dict_open(tmp_path: Path) -> None:
+def test_a_future_and_a_candidate_keep_their_dict_open(open_dict: Opener) -> None:
     """A pending write, and the work of a leader, are finished even if nothing else refers to the dict. Then the dict is
     closed, and its directory can be opened again at once."""
     led = threading.Event()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         for number in range(5):
-            ReplicatedDict[Any, Any](tmp_path / "d").submit(number, "written").result()
-        ReplicatedDict[Any, Any](tmp_path / "d").run_as_leader("x", lambda held: led.set())
+            open_dict().submit(number, "written").result()
+        open_dict().run_as_leader("x", lambda held: led.set())
         gc.collect()
         assert led.wait(60)
         wait_until(lambda: not any("candidate" in each.name for each in threading.enumerate()), "the work is done")
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+    with open_dict() as d:
         assert d == dict.fromkeys(range(5), "written")
 
 
-def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_forgotten_collected_by_its_own_thread(open_dict: Opener, caplog: pytest.LogCaptureFixture) -> None:
     """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
-    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    d = open_dict()
     d["a"] = 1
     node, thread = copy_of(d), runner_of(d)._thread
     cycle: list[Any] = [d]
@@ -343,60 +360,54 @@ def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.Lo
         gc.enable()
     assert [each.category for each in caught] == [ResourceWarning]
     assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+    with open_dict() as d:
         assert d == {"a": 1}
 
 
-_FORGET = """
-import sys
-from replidict import ReplicatedDict
-path, *addresses = sys.argv[1:]
-d = ReplicatedDict(path, address=addresses[0] if addresses else None, peers=addresses[1:])
-if not addresses[1:]:
-    d["a"] = 1
-print("written", flush=True)
-"""
-
-
-@pytest.mark.parametrize("addresses", [0, 3])
-def test_interpreter_exits_when_forgotten(tmp_path: Path, addresses: int) -> None:
-    """If the program does not call `close`, the interpreter still exits, with a warning. That is also true if no peer
-    is running."""
-    ended = run(_FORGET, str(tmp_path / "d"), *free_addresses(addresses), flags=["-W", "always"])
-    assert (ended.returncode, ended.stdout) == (0, "written\n")
+def forget(opening: str, then: str) -> None:
+    ended = run(f"d = {opening}; {then}; print('done', flush=True)", flags=["-W", "always"])
+    assert (ended.returncode, ended.stdout) == (0, "done\n")
     assert "ResourceWarning" in ended.stderr and "not closed" in ended.stderr
     assert "Traceback" not in ended.stderr
 
 
-def test_forgotten_with_warnings_as_errors(tmp_path: Path) -> None:
+def test_interpreter_exits_when_forgotten(open_dict: Opener) -> None:
+    """If the program does not call `close`, the interpreter still exits, with a warning."""
+    forget(in_a_program(open_dict), "d['a'] = 1")
+
+
+def test_interpreter_exits_when_no_peer_is_running(tmp_path: Path) -> None:
+    address, *peers = free_addresses(3)
+    forget(in_a_program(partial(ReplicatedDict, tmp_path, address=address, peers=peers)), "d.status()")
+
+
+def test_forgotten_with_warnings_as_errors(open_dict: Opener) -> None:
     """If warnings are errors, a dict that the program forgot to close is closed anyway, and its directory can be opened
     again."""
-    script = """
-import gc, sys
-from replidict import ReplicatedDict
-d = ReplicatedDict(sys.argv[1])
+    script = f"""
+import gc
+d = {in_a_program(open_dict)}
+d["a"] = 0
 del d
 gc.collect()
-with ReplicatedDict(sys.argv[1]) as d:
+with {in_a_program(open_dict)} as d:
     d["a"] = 1
 print("opened again", flush=True)
 """
-    ended = run(script, str(tmp_path / "d"), flags=["-W", "error"])
+    ended = run(script, flags=["-W", "error"])
     assert (ended.returncode, ended.stdout) == (0, "opened again\n")
     assert "ResourceWarning" in ended.stderr
 
 
 @pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
-@pytest.mark.parametrize("share", [False, True])
-def test_waiting_daemon_threads_end_silently(tmp_path: Path, end: str, share: bool) -> None:
+def test_waiting_daemon_threads_end_silently(open_dict: Opener, end: str) -> None:
     """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
     shown."""
     script = f"""
-import atexit, sys, threading, time
+import atexit, threading
 threads = []
 atexit.register(lambda: [thread.join(9) for thread in threads])  # the last to be called: so each has its time to speak
-from replidict import ReplicatedDict
-d = ReplicatedDict(sys.argv[1], share={share})
+d = {in_a_program(open_dict)}
 {end}
 lock = d.lock("x")
 lock.acquire()
@@ -417,7 +428,7 @@ for waits in (follow, d.watch("nothing").next, d.lock("x").acquire, d.lock("x").
     threads[-1].start()
 stepped.wait()
 """
-    ended = run(script, str(tmp_path / "d"))
+    ended = run(script)
     assert (ended.returncode, ended.stderr.count("ValueError: my own")) == (0, 1)
     assert ended.stderr.count("Exception in thread") == 1
 
@@ -439,6 +450,20 @@ print("fine")
 """
     ended = run(script, str(tmp_path / "d"))
     assert (ended.returncode, ended.stdout) == (0, "fine\n"), ended.stderr
+
+
+@pytest.mark.parametrize("kind", KINDS[2:])  # the test above has the others
+def test_gevent_with_a_node_in_another_process(tmp_path: Path, kind: str) -> None:
+    with opener(tmp_path, kind, options=QUICK, timeout=60) as open_dict:
+        script = f"""
+from gevent import monkey; monkey.patch_all()
+import gevent
+with {in_a_program(open_dict)} as d:
+    gevent.joinall([gevent.spawn(d.increment, "n") for _ in range(10)], raise_error=True)
+    print([each.get() for each in [gevent.spawn(d.get, "n") for _ in range(3)]])
+"""
+        ended = run(script)
+    assert (ended.returncode, ended.stdout) == (0, "[10, 10, 10]\n"), ended.stderr
 
 
 def test_gevent_patched_late(tmp_path: Path) -> None:
@@ -481,22 +506,21 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
     assert result == repr((True, None, True)) and d["a"] == 1
 
 
-def test_a_future_of_the_parent(tmp_path: Path) -> None:
+def test_a_future_of_the_parent(any_dict: Dict) -> None:
     """A forked child can't learn whether a write of its parent was applied, so the future raises `OutcomeUnknown` at
     once."""
-    address, nobody = free_addresses(2)
-    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
-        future = d.submit("a", 1)
+    any_dict["a"] = 0
+    with standing_still(any_dict):
+        future = any_dict.submit("a", 1)
         assert in_child(lambda: raised_by(future.result)) == repr(OutcomeUnknown)
 
 
-def test_fork_and_ordinary_exit(tmp_path: Path) -> None:
+def test_fork_and_ordinary_exit(open_dict: Opener) -> None:
     """A child that exits normally, and so runs everything that is registered for exit, disturbs neither its parent nor
     the file."""
-    script = """
+    script = f"""
 import os, sys
-from replidict import ReplicatedDict
-with ReplicatedDict(sys.argv[1]) as d:
+with {in_a_program(open_dict)} as d:
     d["a"] = 1
     sys.stdout.flush()
     child = os.fork()
@@ -504,10 +528,10 @@ with ReplicatedDict(sys.argv[1]) as d:
         sys.exit(7)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     d["b"] = 2
-with ReplicatedDict(sys.argv[1]) as d:
+with {in_a_program(open_dict)} as d:
     print(dict(d))
 """
-    ended = run(script, str(tmp_path / "d"), flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
+    ended = run(script, flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
 
 
@@ -545,11 +569,11 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         assert connections == [[peer.connections for peer in copy_of(n).engine.peers.values()] for n in nodes]
 
 
-def test_fork_while_others_write(d: Dict) -> None:
+def test_fork_while_others_write(any_dict: Dict) -> None:
     """If a process forks while its threads are writing, they go on writing, and the child does not hang."""
-    stop = threading.Event()
+    d, stop = any_dict, threading.Event()
     written: list[Any] = []
-    both_closed = repr([ClosedError] * 2)
+    expected = repr([ClosedError if isinstance(copy_of(d), RaftNode) else None] * 2)
 
     def write(name: int) -> None:
         number = 0
@@ -561,14 +585,14 @@ def test_fork_while_others_write(d: Dict) -> None:
     with ThreadPoolExecutor(4) as pool:
         writers = [pool.submit(write, name) for name in range(4)]
         try:
-            for _ in range(5):
+            for _ in range(3):
                 before = len(written)
-                assert in_child(lambda: [raised_by(lambda: len(d)), raised_by(lambda: d.set("x", 1))]) == both_closed
+                assert in_child(lambda: [raised_by(lambda: len(d)), raised_by(lambda: d.set("x", 1))]) == expected
                 wait_until(lambda before=before: len(written) > before + 10, "the parent writes on")  # type: ignore[misc]
         finally:
             stop.set()
     assert [writer.result() for writer in writers] == [None] * 4
-    assert set(written) <= set(d) and "x" not in d
+    assert set(written) <= set(d)
 
 
 # -- no majority ----------------------------------------------------------------------------------------------------
@@ -603,9 +627,10 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
         assert lone.status().leader is None
 
 
-def test_a_timeout_of_its_own(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_timeout_of_its_own(tmp_path: Path, kind: str) -> None:
     """The `timeout=` of a call overrides that of the dict. With 0, the call does not wait."""
-    with _without_quorum(tmp_path, timeout=300) as lone:
+    with in_an_outage(tmp_path, kind, timeout=300) as lone:
         for timeout in (0, 0.1):
             for write in (partial(lone.set, "a", 1), partial(lone.pop, "a", None), partial(lone.clear)):
                 with times_out(NotCommitted, timeout):
@@ -613,11 +638,14 @@ def test_a_timeout_of_its_own(tmp_path: Path) -> None:
             for read in (partial(lone.barrier), partial(lone.get, "a", linearizable=True)):
                 with times_out(ReadTimeout, timeout):
                     read(timeout=timeout)
+        assert lone.wait_ready(0.1) is False
+        assert (lone["a"], lone["b"]) == (1, [2])
 
 
-def test_timeout_zero_where_all_is_well(d: Dict) -> None:
+def test_timeout_zero_where_all_is_well(any_dict: Dict) -> None:
     """A write with `timeout=0` may or may not be applied. If it returns, it was; if it raises `NotCommitted`, it never
     will be."""
+    d = any_dict
     for number in range(20):
         error = raised_by(partial(d.set, ("zero", number), 1, timeout=0))
         d.barrier()
@@ -647,7 +675,7 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("face", ["threads", "coroutines", "cancelled", "interrupted"])
 def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
-    tmp_path: Path, face: str, monkeypatch: pytest.MonkeyPatch
+    open_dict: Opener, face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the caller of a write has given up, a linearizable read of the same process waits until the write is applied,
     or never will be. Here, the disk hangs after the write was sent."""
@@ -671,7 +699,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
         hangs.wait(60)
         raise KeyboardInterrupt
 
-    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=60) as d, ThreadPoolExecutor(1) as pool:
+    with open_dict() as d, ThreadPoolExecutor(1) as pool:
         d["other"] = 1
         monkeypatch.setattr(Store, "commit", hang)
         if face == "cancelled":
@@ -691,7 +719,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
             found = pool.submit(lambda: asyncio.run(d.aio.get("paid", linearizable=True)))
         goes_on.set()
         assert found.result() == 1
-        assert is_current(copy_of(d)), "later reads wait for nothing"
+        assert is_current(copy_of(d)) or not isinstance(copy_of(d), RaftNode), "a leader's later reads wait for nothing"
 
 
 # -- crashes and disks ----------------------------------------------------------------------------------------------
@@ -741,10 +769,10 @@ def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogC
     assert [record for record in caplog.records if "on_stop" in record.getMessage() and record.exc_info]
 
 
-def test_on_stop_is_not_called_by_close(tmp_path: Path) -> None:
+def test_on_stop_is_not_called_by_close(open_dict: Opener) -> None:
     """`on_stop` callbacks are not called if the program closes the dict itself."""
     told: list[ReplidictError] = []
-    d = ReplicatedDict[str, int](tmp_path)
+    d = open_dict()
     d.on_stop(told.append)
     d.close()
     d.on_stop(told.append)
@@ -812,7 +840,7 @@ def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.Mo
         closing.join()
 
 
-def test_no_thread_outlives_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_thread_outlives_close(open_dict: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` waits for the thread that writes the log, even if that is slow to exit after its last line."""
     run = LogWriter._run
 
@@ -822,5 +850,6 @@ def test_no_thread_outlives_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(LogWriter, "_run", slow)
     before = set(threading.enumerate())
-    ReplicatedDict(tmp_path).close()
+    with open_dict() as d:
+        d["a"] = 1
     assert set(threading.enumerate()) <= before

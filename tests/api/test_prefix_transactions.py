@@ -213,8 +213,8 @@ def test_below_its_level_a_scan_depends_on_the_whole_dict(d):
             d["b/1"] = 1
 
 
-def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_each_copy):
-    d = emptied(dict_of_each_copy)
+def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
+    d = emptied(dict_of_module)
     d.update({f"a/{number}": 1 for number in range(3000)})
     stop = threading.Event()
 

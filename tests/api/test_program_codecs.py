@@ -8,6 +8,7 @@ import json
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from decimal import Decimal
 from typing import Any
 
@@ -17,9 +18,11 @@ from replidict import EncodingError, LockLost, NotCommitted, ReplicatedDict, Tra
 from replidict.aio.async_dict import commit
 from replidict.api.core import DictCore
 from replidict.api.transaction import Commit
-from replidict.testing import Cluster
-from tests.support.clusters import Dict
-from tests.support.internals import runner_of
+from tests.support import clusters
+from tests.support.clusters import KINDS, QUICK, Dict, opener_for
+from tests.support.internals import copy_of, runner_of
+
+Dicts = list[Dict]
 
 
 class Json:
@@ -42,21 +45,29 @@ def codec() -> Json:
     return Json()
 
 
-@pytest.fixture(scope="module")
-def cluster(codec: Json) -> Iterator[Cluster]:
-    with Cluster(3, codec=codec) as c:
-        yield c
+@pytest.fixture(scope="module", params=KINDS)
+def cluster(codec: Json, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dicts]:
+    """Three dicts of one kind, each with a node of its own."""
+    root, kind = tmp_path_factory.mktemp("codecs"), request.param
+    arguments = {"codec": codec, "options": QUICK, "timeout": 60}
+    with clusters.cluster(root, **arguments) as dicts, ExitStack() as stack:
+        if kind != "own":
+            openers = [opener_for(node, root / f"n{number}", kind, **arguments) for number, node in enumerate(dicts)]
+            dicts = [stack.enter_context(open_dict()) for open_dict in openers]
+        for d in dicts:
+            d.barrier()  # starts the threads that would otherwise count as a test's leak
+        yield dicts
 
 
 @pytest.fixture(autouse=True)
-def fresh(cluster: Cluster, codec: Json) -> Iterator[None]:
+def fresh(cluster: Dicts, codec: Json) -> Iterator[None]:
     cluster[0].clear()
     yield
     nodes = {name for name in codec.threads if name.startswith("replidict ")}
     assert not nodes, f"the codec ran in {nodes}"
 
 
-def test_comparing(cluster: Cluster) -> None:
+def test_comparing(cluster: Dicts) -> None:
     """Values are compared after they are decoded, not by their bytes."""
     d = cluster[0]
     d["k"] = 1
@@ -68,7 +79,7 @@ def test_comparing(cluster: Cluster) -> None:
     assert d.ttl("k") is not None
 
 
-def test_adding(cluster: Cluster) -> None:
+def test_adding(cluster: Dicts) -> None:
     """An increment, alone or in a transaction, adds to the decoded value, and does not change when the key expires."""
     d = cluster[0]
     assert d.increment("n") == 1
@@ -87,7 +98,7 @@ def test_adding(cluster: Cluster) -> None:
     assert 0 < (d.ttl("brief") or 0) <= 60.1
 
 
-def test_writes_on_other_nodes_count(cluster: Cluster) -> None:
+def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
     """Each node decides with everything that was acknowledged on any node before the call, even if it then changes
     nothing."""
     for n in range(60):
@@ -102,7 +113,7 @@ def test_writes_on_other_nodes_count(cluster: Cluster) -> None:
         assert not there.compare_and_set("k", n + 1, 0)
 
 
-def test_many_add_at_a_time(cluster: Cluster) -> None:
+def test_many_add_at_a_time(cluster: Dicts) -> None:
     """Concurrent increments on all nodes are applied once each, and each returns a different number."""
 
     def add(i: int) -> list[Any]:
@@ -113,7 +124,7 @@ def test_many_add_at_a_time(cluster: Cluster) -> None:
     assert sorted(sums) == list(range(1, 151))
 
 
-def test_what_can_not_be_added(cluster: Cluster) -> None:
+def test_what_can_not_be_added(cluster: Dicts) -> None:
     """If a value can't be incremented, the error names its key, and nothing is changed."""
     d = cluster[0]
     d.update(text="x", large=1e308)
@@ -129,7 +140,7 @@ def test_what_can_not_be_added(cluster: Cluster) -> None:
     assert d.revision == revision
 
 
-def test_transactions_without_reading(cluster: Cluster) -> None:
+def test_transactions_without_reading(cluster: Dicts) -> None:
     """A transaction that only compares and writes, as over HTTP, increments the current value. Only its own conditions
     can make it fail."""
     d = cluster[0]
@@ -152,7 +163,7 @@ def test_transactions_without_reading(cluster: Cluster) -> None:
     assert dict(d) == {"n": 3, "m": 1}
 
 
-def test_a_fence(cluster: Cluster) -> None:
+def test_a_fence(cluster: Dicts) -> None:
     """The lock is checked first: if it is lost, `LockLost` is raised whether the values are equal or not."""
     d = cluster[0]
     d["k"] = 1
@@ -173,24 +184,24 @@ def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> D
     return other
 
 
-def test_a_value_that_changes_again_and_again(cluster: Cluster) -> None:
+def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the value keeps changing, the call fails when its timeout has passed, and says that it changed nothing."""
     d = cluster[0]
-    d["n"] = 0
+    d["n"], clock, caller = 0, copy_of(d).clock, threading.get_ident()
 
     def disturbed(data: bytes) -> Any:
         """Write to the key whenever it is read, until the timeout has passed."""
         number = json.loads(data)
         d["n"] = number + 1
         if number == 5:
-            cluster.clock.advance(10)
+            monkeypatch.setattr(copy_of(d), "clock", lambda: clock() + 10 * (threading.get_ident() == caller))
         return number
 
     with pytest.raises(NotCommitted, match=r"the value of 'n' was changed again and again by others for 5 s"):
         reading(d, disturbed, 5.0).increment("n")
 
 
-def test_what_can_not_be_compared(cluster: Cluster) -> None:
+def test_what_can_not_be_compared(cluster: Dicts) -> None:
     """If `==` raises an exception, the error names the key."""
 
     class Odd:

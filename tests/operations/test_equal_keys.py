@@ -70,8 +70,8 @@ def named(value: object) -> str:
 
 
 @pytest.fixture
-def d(dict_of_each_copy: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
-    return dict_of_each_copy
+def d(dict_of_module: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
+    return dict_of_module
 
 
 def lookups(d: Any, key: Any) -> list[Callable[[], object]]:

@@ -36,8 +36,8 @@ def outcome(t, prefix, kind, value, exact):
 
 
 @pytest.fixture
-def d(dict_of_each_copy):
-    return emptied(dict_of_each_copy)
+def d(dict_of_module):
+    return emptied(dict_of_module)
 
 
 @pytest.mark.parametrize("first", range(0, 600, 200))

@@ -48,8 +48,8 @@ WRITES = {
 
 
 @pytest.fixture
-def d(dict_of_each_copy):
-    return emptied(dict_of_each_copy)
+def d(dict_of_module):
+    return emptied(dict_of_module)
 
 
 @pytest.mark.parametrize("write", WRITES)

@@ -50,8 +50,8 @@ def whole(tmp_path_factory):
 
 
 @pytest.fixture
-def d(dict_of_each_copy):
-    return emptied(dict_of_each_copy)
+def d(dict_of_module):
+    return emptied(dict_of_module)
 
 
 # -- round trips ------------------------------------------------------------------------------------------------------
@@ -120,14 +120,13 @@ async def through_coroutines(a, kind, one):
     return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
-@pytest.mark.parametrize("dict_of_each_copy", ["own", "attached-part"], indirect=True)  # "a/" is copied, "v/" is not
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
-def test_every_way_of_reading_returns_what_was_written(dict_of_each_copy, name, data):
+def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, data):
     kind, values = KINDS[name]
     one, other = data.draw(values), data.draw(values)
-    d = emptied(dict_of_each_copy)
+    d = emptied(dict_of_module)
     view = d.sub("v/", type=kind)
     found = [
         *through_a_dict(view, one, other),

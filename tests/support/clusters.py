@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import atexit
 import os
+import pickle
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -49,32 +50,61 @@ def credentials() -> dict[str, Any]:
 KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
 """How a dict reaches its node, and what it copies."""
 
-EACH_COPY = ["own", "attached-part", "connected-none"]
-"""One kind for each value of `copy` and each way to the node. This is for tests that would take too long with all."""
-
 HALF_OF_THE_KEYS = list("acegikmoqsuwy")
 """The prefixes of a partial copy, so that most tests use both keys that are copied and keys that are not."""
 
 
+Opener = Callable[..., Dict]
+"""Opens a dict of one kind, each time with the same data. It takes further arguments for the dict."""
+
+
+@contextmanager
+def opener(path: Path, kind: str, **arguments: Any) -> Iterator[Opener]:
+    """Yield a function that opens a dict of this kind. If the kind is "attached" or "connected", a single node runs
+    meanwhile, which the dict uses as one in another process would. Only a node with a connected dict has a network."""
+    if kind == "own":
+        yield partial(ReplicatedDict, path, **arguments)
+        return
+    network = {"address": free_addresses(1)[0], **credentials()} if kind.startswith("connected") else {}
+    with ReplicatedDict(path, **network, **arguments) as node:
+        yield opener_for(node, path, kind, **arguments)
+
+
+def opener_for(node: Dict, path: Path, kind: str, **arguments: Any) -> Opener:
+    """Return a function that opens an attached or connected dict, which uses the node that has this directory."""
+    kind, _, copied = kind.partition("-")
+    arguments["copy"] = {"": True, "part": HALF_OF_THE_KEYS, "none": False}[copied]
+    if kind == "connected":
+        return partial(ReplicatedDict.connect, node.status().address, **arguments, **credentials())
+    if sys.platform == "win32":
+        pytest.skip("processes can't share a dict")
+    let_attach(node)
+    if node.status().address is None:
+        return partial(ReplicatedDict, path, share=True, **arguments)
+    return partial(ReplicatedDict.attach, path, **arguments)
+
+
+def in_a_program(open_dict: Opener) -> str:
+    """Return the source of an expression that opens the same dict in another interpreter."""
+    return f"__import__('pickle').loads({pickle.dumps(open_dict)!r})()"
+
+
 @contextmanager
 def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
-    """Open a single node. If the kind is "attached" or "connected", yield a second dict that uses the node, as one in
-    another process would. Only a node with a connected dict has a network. See `KINDS`."""
-    kind, _, copied = kind.partition("-")
-    copy = {"": True, "part": HALF_OF_THE_KEYS, "none": False}[copied]
-    if sys.platform == "win32" and kind == "attached":
-        pytest.skip("processes can't share a dict")
-    with ExitStack() as opened:
-        if kind == "connected":
-            [address] = free_addresses(1)
-            opened.enter_context(ReplicatedDict(path, address=address, **arguments, **credentials()))
-            connected = ReplicatedDict[Any, Any].connect(address, copy=copy, **arguments, **credentials())
-            yield opened.enter_context(connected)
-            return
-        d = opened.enter_context(ReplicatedDict[Any, Any](path, **arguments))
-        if kind == "attached":
-            let_attach(d)
-            d = opened.enter_context(ReplicatedDict[Any, Any](path, share=True, copy=copy, **arguments))
+    """Open a dict of this kind, which has a single node. See `opener`."""
+    with opener(path, kind, **arguments) as open_dict, open_dict() as d:
+        yield d
+
+
+@contextmanager
+def in_an_outage(root: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
+    """Open a dict of this kind, with the keys "a" and "b", whose cluster then loses its majority."""
+    with cluster(root, 2, options=QUICK, **arguments) as (node, other), ExitStack() as stack:
+        d = node if kind == "own" else stack.enter_context(opener_for(node, root / "n0", kind, **arguments)())
+        wait_until(lambda: d.wait_ready(30), "the dict is loaded")
+        d.set_many({"a": 1, "b": [2]}, timeout=60)
+        other.close()
+        wait_until(lambda: node.status().leader is None is d.status().leader, "no leader is known")
         yield d
 
 
