@@ -5,6 +5,7 @@ Rules:
 1. Reads include every write that has completed on any machine, because a user's next request may be handled by a
    different machine. `linearizable=False` turns this off.
 2. Each serializer has its own key prefix, so a value that was stored without pickle is never unpickled.
+3. If the dict is full, a write returns what cachelib specifies for an error of the backend, and logs a warning.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer, RedisSerializer
 from typing_extensions import override
 
-from replidict import EncodingError, ReplicatedDict
-from replidict.contrib.entries import TimedEntries, ttl_of
+from replidict import DictFull, EncodingError, ReplicatedDict
+from replidict.contrib.entries import TimedEntries, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
 
@@ -117,13 +118,21 @@ class ReplidictCache(BaseCache):
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
         with self._refusing():
             pairs = {self._key(key): self._stored(value) for key, value in mapping.items()}
-            self._entries.set_many(pairs, self._ttl(timeout))
+            try:
+                self._entries.set_many(pairs, self._ttl(timeout))
+            except DictFull as error:
+                log_dropped(error)
+                return []
         return list(mapping)
 
     @override
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         with self._refusing():
-            return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
+            try:
+                return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
+            except DictFull as error:
+                log_dropped(error)
+                return False
 
     def _stored(self, value: Any) -> Any:
         if self.serializer is None or type(value) is int:
@@ -137,12 +146,16 @@ class ReplidictCache(BaseCache):
         return ErrorsWithoutKeys("ReplidictCache(..., pickle=True)" if self.serializer is None else "")
 
     @override
-    def inc(self, key: str, delta: int = 1) -> int:
+    def inc(self, key: str, delta: int = 1) -> int | None:
         """Add `delta` to a number, exactly once. An existing key keeps its timeout. A new key gets the default one."""
-        return self._entries.increment(self._key(key), delta, self._ttl(None))  # type: ignore[no-any-return]
+        try:
+            return self._entries.increment(self._key(key), delta, self._ttl(None))  # type: ignore[no-any-return]
+        except DictFull as error:
+            log_dropped(error)
+            return None
 
     @override
-    def dec(self, key: str, delta: int = 1) -> int:
+    def dec(self, key: str, delta: int = 1) -> int | None:
         return self.inc(key, -delta)
 
     # -- removing -----------------------------------------------------------------------------------------------------

@@ -12,6 +12,8 @@ Rules:
    timeout.
 3. Reads include every write that has completed in any process, because a user's next request may be handled by a
    different worker. The option `linearizable` turns this off.
+4. If the dict is full, a write fails as it does with memcached: it raises no error, and a key doesn't keep its old
+   value. A session has no other copy, so saving one raises `DictFull` instead.
 """
 
 from __future__ import annotations
@@ -22,14 +24,15 @@ from decimal import Decimal
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSIONS
 from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.cache.backends.redis import RedisSerializer
 from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
-from replidict import ReplicatedDict, ReplidictError
-from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, copy_for, ttl_of
+from replidict import DictFull, ReplicatedDict, ReplidictError
+from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, copy_for, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
@@ -37,6 +40,9 @@ __all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
 PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
 """The key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
+
+CACHED_DB = "django.contrib.sessions.cached_db"
+"""The key prefix of sessions that are also in the database. Importing it from Django would need the app `sessions`."""
 
 DJANGOS = {"pickle", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
 """The entries of OPTIONS that are not arguments of `ReplicatedDict`."""
@@ -156,29 +162,39 @@ class ReplidictCache(BaseCache):
 
     @override
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        self._store({self.make_and_validate_key(key, version): self._stored(value)}, self._ttl(timeout))
+        self._store({key: value}, timeout, version)
 
     @override
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        pairs = {self.make_and_validate_key(key, version): self._stored(value) for key, value in data.items()}
-        self._store(pairs, self._ttl(timeout))
-        return []
+        return self._store(data, timeout, version)
 
-    def _store(self, pairs: dict[str, Any], ttl: float | None) -> None:
-        if ttl != 0:
+    def _store(self, data: Mapping[Any, Any], timeout: Any, version: int | None) -> list[Any]:
+        """Store entries, and return the keys that could not be stored."""
+        pairs = {self.make_and_validate_key(key, version): self._stored(value) for key, value in data.items()}
+        if (ttl := self._ttl(timeout)) != 0:
             self._make_room(pairs)
-        with self._refusing:
-            self._entries.set_many(pairs, ttl)
+        try:
+            with self._refusing:
+                self._entries.set_many(pairs, ttl)
+        except DictFull as error:
+            _drop_or_raise(error, data)
+            self._entries.delete_many(pairs)
+            return list(data)
+        return []
 
     @override
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made, ttl, stored = self.make_and_validate_key(key, version), self._ttl(timeout), self._stored(value)
         if ttl != 0:
             self._make_room([made])
-        with self._refusing:
-            return self._entries.add(made, stored, ttl)
+        try:
+            with self._refusing:
+                return self._entries.add(made, stored, ttl)
+        except DictFull as error:
+            _drop_or_raise(error, [key])
+            return False
 
     @override
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -233,6 +249,13 @@ class ReplidictCache(BaseCache):
         if len(present := seen.stored) >= most:
             present.sort(key=seen.expiry)
             entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
+
+
+def _drop_or_raise(error: DictFull, keys: Iterable[Any]) -> None:
+    """Log that these keys were not stored, or raise the error if one of them is a session (rule 4)."""
+    if any(name.startswith(SESSIONS) and not name.startswith(CACHED_DB) for name in map(str, keys)):
+        raise error
+    log_dropped(error)
 
 
 class SessionStore(CacheSessionStore):

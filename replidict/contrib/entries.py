@@ -16,13 +16,14 @@ Rules:
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from replidict import NotCommitted, ReadTimeout, ReplicatedDict, Transaction
+from replidict import DictFull, NotCommitted, ReadTimeout, ReplicatedDict, Transaction
 from replidict.api.for_adapters import Found, Lookup
 from replidict.contrib.keys import DIGESTS, fitted
 
@@ -57,6 +58,22 @@ def copy_for(prefix: str, linearizable: bool) -> list[str]:
 def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
     """Whether a deadline applies to its entry, given when the dict removes each (rule 3)."""
     return entry_ends is not None and deadline_ends is not None and entry_ends <= deadline_ends + TOLERANCE
+
+
+logger = logging.getLogger(__name__)
+
+LOG_EVERY = 60.0
+"""How often a process logs that its caches can't store entries, in seconds."""
+
+_log_at = -math.inf
+
+
+def log_dropped(error: DictFull) -> None:
+    """Log that a cache could not store an entry. Its library reports that with a result, which callers rarely check."""
+    global _log_at
+    if time.monotonic() >= _log_at:
+        _log_at = time.monotonic() + LOG_EVERY
+        logger.warning("the cache can't store new entries: %s", error)
 
 
 class NotSent(NotCommitted, ReadTimeout):
@@ -242,17 +259,19 @@ class TimedEntries:
 
     def _store_deadline(self, key: str) -> None:
         """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
-        the entry meanwhile."""
-        while left := (seen := self.read([key])).ttl(key):
-            at, revision = self.deadline_key(key), seen.deadline_revision(key)
-            if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
-                return
+        the entry meanwhile. If the dict is full, the entry has only its `ttl`, and the call has still succeeded."""
+        with suppress(DictFull):
+            while left := (seen := self.read([key])).ttl(key):
+                at, revision = self.deadline_key(key), seen.deadline_revision(key)
+                if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+                    return
 
     async def _astore_deadline(self, key: str) -> None:
-        while left := (seen := await self.aread([key])).ttl(key):
-            at, revision = self.deadline_key(key), seen.deadline_revision(key)
-            if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
-                return
+        with suppress(DictFull):
+            while left := (seen := await self.aread([key])).ttl(key):
+                at, revision = self.deadline_key(key), seen.deadline_revision(key)
+                if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+                    return
 
     def delete(self, key: str) -> bool:
         """Remove an entry. Returns whether there was one. Of several concurrent calls, only one returns True."""

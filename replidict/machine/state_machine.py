@@ -94,6 +94,8 @@ class StateMachine(KeyMap):
         self.term_ids = term_ids.TermIds()
         self.level = 1
         self.size_limit: SizeLimit | None = None
+        self.refused_as_full = 0
+        """How many operations this node has seen the limit refuse."""
         self._near_limit: SizeLimit | None = None  # the limit, if the current batch may reach it
         self.system_rows: dict[str, bytes] = {}
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
@@ -374,7 +376,10 @@ class StateMachine(KeyMap):
             return _PERFORM[type(operation)](self, operation)
         except Malformed as refused:
             return f"EncodingError: {refused}"
-        except (AccessDenied, DictFull, LeaseLost, OtherKind, OtherEntries) as refused:
+        except DictFull as refused:
+            self.refused_as_full += 1
+            return f"DictFull: {refused}"
+        except (AccessDenied, LeaseLost, OtherKind, OtherEntries) as refused:
             return f"{type(refused).__name__}: {refused}"
 
     def _may_write(self, op: cmd.Operation) -> bool:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from replidict.machine import commands as cmd
+from replidict.machine.size.limit import SizeLimit
 from replidict.machine.size.total import size_of
 from replidict.options import NO_NETWORK, MiB, Options
 from replidict.raft.engine import Engine
@@ -59,6 +60,7 @@ class LimitKeeper:
         self._engine = engine
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
         self._has_warned = False
+        self._refusals = 0
 
     @property
     def is_outdated(self) -> bool:
@@ -68,24 +70,29 @@ class LimitKeeper:
         return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
 
     def step(self) -> None:
-        """Propose the limits if they have changed (rule 2), and warn if the dict is nearly full."""
+        """Propose the limits if they have changed (rule 2), and warn if the dict is full or nearly so."""
         engine = self._engine
         if engine.state.is_leader and engine.machine.level >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
         if (limit := engine.machine.size_limit) is None:
             return
-        size = size_of(engine.machine)
+        size, refusals = size_of(engine.machine), engine.machine.refused_as_full
+        if refusals > self._refusals and engine.state.is_leader:
+            engine.state.warn("a full dict", f"a write was refused with DictFull: {self._describe(size, limit)}")
+        self._refusals = refusals
         if size < WARN_AGAIN_BELOW * limit.bytes:
             self._has_warned = False
         elif size >= WARN_AT * limit.bytes and not self._has_warned:
             self._has_warned = True
-            smallest = [engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]
-            logger.warning(
-                "%s: the dict is %d%% full, with %s of at most %s bytes. At 100%%, writes that make it larger raise "
-                "DictFull. Delete keys, or give more memory or a higher max_dict_bytes to %s",
-                engine.address, 100 * size // limit.bytes, f"{size:,}", f"{limit.bytes:,}",
-                "this node" if smallest == [NO_NETWORK] else ", ".join(smallest),
-            )  # fmt: skip
+            logger.warning("%s: %s", engine.address, self._describe(size, limit))
+
+    def _describe(self, size: int, limit: SizeLimit) -> str:
+        smallest = [self._engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]
+        return (
+            f"the dict is {100 * size // limit.bytes}% full, with {size:,} of at most {limit.bytes:,} bytes. Writes "
+            "that would take it past that are refused. Delete keys, or give more memory or a higher max_dict_bytes to "
+            + ("this node" if smallest == [NO_NETWORK] else ", ".join(smallest))
+        )
 
     def _propose(self) -> None:
         engine, state = self._engine, self._engine.state

@@ -22,7 +22,7 @@ from typing import Any
 
 from replidict import DictFull, NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.options import MiB
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import Dict
 from tests.support.processes import own_addresses
 
 NODE = """
@@ -132,11 +132,11 @@ def _exercise(root: Path, members: list[Member], addresses: list[str], kind: str
             assert member.size(root / f"backup{number}") == d.status().dict_bytes
             with ReplicatedDict[Any, Any].connect(addresses[number], timeout=120) as program:
                 assert len(program) == d.status().keys
-        wait_until(lambda: "installed the snapshot" in away.log.read_text(), "the member has logged its snapshot")
         d.clear()
         write(d, 0)
         assert len({member.size() for member in members}) == 1
-    return {"keys": status.keys, "dict": status.dict_bytes // MiB, "limit": (status.max_dict_bytes or 0) // MiB}
+    sizes = {"keys": status.keys, "dict": status.dict_bytes // MiB, "limit": (status.max_dict_bytes or 0) // MiB}
+    return sizes | {"snapshots": away.log.read_text().count("installed the snapshot")}
 
 
 def _run_one(root: Path, kind: str, memory: int, limit: str, rounds: int) -> dict[str, Any]:

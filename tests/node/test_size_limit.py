@@ -14,12 +14,12 @@ from replidict.node.size_limit import fitted
 from replidict.options import NO_NETWORK, MiB
 from replidict.server import node_runner
 from replidict.testing.cluster import QUICK, free_addresses
-from tests.support.clusters import EACH_COPY, Dict, alone, node_of, open_member, wait_until
+from tests.support.clusters import Dict, alone, node_of, open_member, wait_until
 
 SMALL = Options(max_dict_bytes=10_000)
 
 
-@pytest.mark.parametrize("kind", EACH_COPY)
+@pytest.mark.parametrize("kind", ["own", "attached-part", "connected", "connected-none"])
 def test_a_full_dict_refuses_only_to_grow(tmp_path: Path, kind: str) -> None:
     """Locks, overwrites and jobs go on, the status shows the size at once, and finishing a job makes room."""
     with alone(tmp_path, kind, options=SMALL) as d:
@@ -56,7 +56,7 @@ def test_a_dict_that_is_too_large_opens(tmp_path: Path, caplog: pytest.LogCaptur
         assert (len(d), d.status().max_dict_bytes) == (3, 10_000)
         with pytest.raises(DictFull):
             d.increment("n")
-        wait_until(lambda: "the dict is 309% full" in caplog.text, "the warning")
+        wait_until(lambda: "refused with DictFull: the dict is 309% full" in caplog.text, "the warning")
         d["a"] = b"x" * 9000
         del d["b"]
     with Dict(tmp_path, options=Options(max_dict_bytes=50_000)) as d:

@@ -1,0 +1,19 @@
+"""A short run of the chaos test `full`: members with little memory are filled with large values."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.full import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's limit on memory")]
+
+
+def test_a_short_run(tmp_path: Path) -> None:
+    """`DictFull` comes before any member runs out of memory, also one that gets a snapshot of the full dict."""
+    found = run(tmp_path, kinds="large", memory=256, rounds=0)
+    assert found["violations"] == []
+    assert found["large"]["limit"] == 46
