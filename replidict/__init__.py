@@ -2,6 +2,9 @@
 
 import typing as _typing
 
+from replidict.runtime import lazy_cryptography as _lazy_cryptography  # noqa: F401 -- imported for its effect
+
+# isort: split
 from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease

@@ -7,6 +7,10 @@ import sys
 
 import pytest
 
+from replidict import ReplicatedDict
+from replidict.testing.cluster import free_addresses
+from tests.support.wire import SECRET
+
 
 def output_of(program, *arguments):
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=120)
@@ -15,15 +19,30 @@ def output_of(program, *arguments):
 
 
 def test_a_program_without_coroutines_or_tls_loads_neither(tmp_path):
-    """Importing the package and using a dict load neither asyncio nor ssl. `replidict.aio` is there when it is used."""
+    """Importing the package and using a dict load neither asyncio, ssl nor cryptography. `replidict.aio` is there when
+    it is used."""
     program = """
 import sys, replidict
 with replidict.ReplicatedDict(sys.argv[1]) as d, d.lock("l"):
     d["k"] = 1
-print([name for name in ("asyncio", "replidict.aio", "ssl") if name in sys.modules])
+print([name for name in ("asyncio", "replidict.aio", "ssl", "cryptography") if name in sys.modules])
 print(replidict.aio.open.__name__, hasattr(replidict, "other"))
 """
     assert output_of(program, tmp_path / "d") == "[]\nopen False\n"
+
+
+def test_only_a_node_loads_cryptography(tmp_path):
+    """A program that connects with a secret doesn't. PySyncObj still can, for a program that uses its passwords."""
+    program = """
+import sys, replidict, pysyncobj
+replidict.ReplicatedDict.connect(sys.argv[1], secret=sys.argv[2], timeout=60).close()
+print("cryptography" in sys.modules)
+encryptor = pysyncobj.syncobj.getEncryptor("password")
+print(encryptor.decrypt(encryptor.encrypt(b"text")))
+"""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "d", address=address, secret=SECRET):
+        assert output_of(program, address, SECRET) == "False\nb'text'\n"
 
 
 FIRST_USES = {
