@@ -907,6 +907,12 @@ def changes_state(data: bytes) -> bool:
 _CHANGING = (b"\x03", b"\x06", TIMED)
 
 
+def without_operations(command: bytes) -> bytes:
+    """Return the replacement for an oversized command: an empty batch for a batch, otherwise a no-op."""
+    batch = decode(command)
+    return encode(Batch(batch.session, batch.sequence, batch.acknowledged, [])) if isinstance(batch, Batch) else NO_OP
+
+
 def may_be_proposed(data: bytes) -> bool:
     """Whether the leader accepts this command from a follower. It must be a batch or an `OpenSession`, and this release
     must be able to decode it."""

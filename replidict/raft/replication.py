@@ -433,13 +433,10 @@ class Forwarding:
         return leader is not None and self._outbox.send(leader, Propose(state.term, command))
 
     def _without_operations(self, command: bytes) -> bytes:
-        """Return the replacement for an oversized command (rule 3): an empty batch for a batch, otherwise a no-op."""
-        batch = cmd.decode(command)
+        """Return the replacement for an oversized command (rule 3)."""
         why = f"refused a write of {len(command)} bytes: it is larger than this node's Options allow"
         self._state.warn("too large", why)
-        if not isinstance(batch, cmd.Batch):
-            return cmd.NO_OP
-        return cmd.encode(cmd.Batch(batch.session, batch.sequence, batch.acknowledged, []))
+        return cmd.without_operations(command)
 
     def on_propose(self, peer: Peer, message: Propose) -> None:
         """Append a command that a follower has forwarded, or refuse it if this node is not the leader."""

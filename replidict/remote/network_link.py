@@ -29,6 +29,7 @@ from pysyncobj.poller import Poller
 from typing_extensions import override
 
 from replidict.errors import ReplidictError, StorageError
+from replidict.machine.commands import without_operations
 from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
@@ -59,6 +60,7 @@ SEARCH_FOR = 3.0
 less. Each node gets a third of that time."""
 
 LINES_PER_MINUTE = 5
+BESIDE_COMMAND = 1024  # more than the bytes that a `Forward` adds to its command
 
 
 class NetworkLink(NodeLink):
@@ -280,6 +282,13 @@ class NetworkLink(NodeLink):
         has_copy = self.copy.has_state
         hello = msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now, THIS.level, term_id)
         self._introduce(connection, hello)
+
+    @override
+    def send(self, command: bytes) -> bool:
+        """The node would drop the connection for an oversized message. So replace its command, as the node replaces
+        one that is too large for its options. The write then fails, instead of being sent again and again."""
+        fits = self.connection is None or len(command) + BESIDE_COMMAND <= self.connection.max_bytes
+        return super().send(command if fits else without_operations(command))
 
     @override
     def _send_urgently(self, body: bytes) -> None:

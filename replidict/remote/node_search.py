@@ -35,6 +35,10 @@ class DialedConnection(FrameConnection, Protocol):
     """A connection that this process opens."""
 
     @property
+    def max_bytes(self) -> int:
+        """The size of the largest message that the node takes, once the connection is open."""
+
+    @property
     def received_at(self) -> float:
         """When the last bytes arrived, on this process's clock."""
 

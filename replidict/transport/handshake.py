@@ -68,6 +68,8 @@ class Hello(Preamble, frozen=True, tag=1):
     """Whether the sender can start TLS after the `Hello` frames, for a secret or a token."""
     token_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """The id of the token with which a client is going to authenticate."""
+    max_frame_bytes: Number = FRAME_MAX
+    """The largest frame that a node takes from the holder of a token."""
 
     @property
     def process(self) -> Process:
@@ -297,6 +299,7 @@ class WireSession:
             MAGIC, VERSION, security.mode, me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES),
             THIS.level, THIS.version, me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index,
             encrypts=True, token_id="" if security.token is None else security.token.id,
+            max_frame_bytes=max_frame_bytes,
         )  # fmt: skip
         self._hello: bytes = encode(hello)
         self._peers_hello = self._transcript = b""

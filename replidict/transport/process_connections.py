@@ -72,6 +72,8 @@ class OutgoingConnection(ProcessConnection):
     def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler, security: Security) -> None:
         super().__init__(traffic, connection)
         self._on_message, self._security = on_message, security
+        self.max_bytes = FRAME_MAX
+        """The size of the largest message that the node takes, once the connection is open."""
 
     @property
     def received_at(self) -> float:
@@ -86,6 +88,8 @@ class OutgoingConnection(ProcessConnection):
             raise _handshake_error(error)
         if session.state is not SessionState.OPEN or session.peer is None:
             return False
+        if self._security.token is not None:
+            self.max_bytes = session.peer.max_frame_bytes
         if session.is_signed:
             self._security.warn_of_plain_text(f"the node {session.peer.address}")
         self._connection.on_message = self._on_message

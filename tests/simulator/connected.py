@@ -23,7 +23,7 @@ from replidict.copy.watch_history import History
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
-from replidict.options import Options
+from replidict.options import FRAME_MAX, Options
 from replidict.remote.network_link import NetworkLink
 from replidict.remote.partial_copy import PartialCopy
 from replidict.remote.remote_copy import RemoteCopy
@@ -52,6 +52,10 @@ class SimulatedEnd:
         self.unread, self._free_at = 0, 0.0
         self._in_flight: deque[Callable[[], None]] = deque()
         self.listen(lambda body: None, lambda: None)
+
+    @property
+    def max_bytes(self) -> int:
+        return FRAME_MAX
 
     @property
     def remote(self) -> str:
