@@ -10,6 +10,7 @@ from typing import Any
 from benchmarks.results import Caveat, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
+from benchmarks.suite.busy import computing
 
 PLAIN = "replidict, plain"
 
@@ -36,7 +37,7 @@ def measure(settings: Settings) -> Measured:
         else:
             yield Caveat("tls is left out: trustme is not installed (pip install --group bench)")
         for name, config in modes.items():
-            with settings.cluster(**config) as cluster:
+            with settings.cluster(pinned=True, **config) as cluster:
                 client = cluster.at("leader")
                 client.call("writes", threads=1, seconds=0.2)
                 for threads in settings.pick((1, 64), (1,)):
@@ -46,6 +47,11 @@ def measure(settings: Settings) -> Measured:
                 client.call("barrier")
                 found = client.call("reads", threads=1, seconds=settings.pick(0.5, 0.2), kind="linearizable")
                 yield Row(name, {"operation": "linearizable get", "threads": 1}, latency(found))
+                with computing(client, 1):
+                    for kind in ("write", "read"):
+                        found = client.call("paced", kind=kind, per_second=None, seconds=settings.pick(0.6, 0.1))
+                        case: dict[str, str | int] = {"operation": f"{kind} beside a computing thread", "threads": 1}
+                        yield Row(name, case, latency(found))
 
 
 BENCHMARK = Benchmark(

@@ -19,15 +19,17 @@ from pathlib import Path
 
 import pytest
 
-from replidict import NotCommitted, ReplicatedDict
+from replidict import NotCommitted, Options, ReplicatedDict, SecurityError
 from replidict.machine import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
+from replidict.token_keys import new_token
 from replidict.version import EARLIER_LEVELS, LEVEL, __version__
 from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
+from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
 
@@ -46,11 +48,14 @@ class Nodes:
         self.made: list[Process] = []
         self.on_open: list[tuple[str, str]] = []
         self.programs_wait = 0.0
+        self.secret: str | None = None
 
     def new(self, release: str | None, address: str | None = None, peers: Iterable[str] = ()) -> Process:
         """Return a node that is not started yet. If `release` is None, it will run the current one."""
         node = Process(self._root / f"n{len(self.made)}", address, peers, on_open=self.on_open)
         node.wait_for_programs(self.programs_wait)
+        if self.secret is not None:
+            node.protect(self.secret)
         node.tree = ROOT if release is None else old_release.sources(release)
         self.made.append(node)
         return node
@@ -170,7 +175,11 @@ OLD_PROGRAM = f"""
 import sys, replidict
 assert replidict.__version__ == "{PREVIOUS}"
 Dict, how, where = replidict.ReplicatedDict, sys.argv[1], sys.argv[2:]
-with Dict.connect(where, timeout=60) if how == "connect" else Dict(where[0], share=True, timeout=60) as d:
+def opening():
+    if how == "connect":
+        return Dict.connect(where, secret={SECRET!r}, timeout=60)
+    return Dict(where[0], share=True, timeout=60)
+with opening() as d:
     print("open", flush=True)
     for line in sys.stdin:
         print(eval(line), flush=True)
@@ -196,15 +205,24 @@ def old_program(*arguments: object) -> Iterator[Callable[[str], str]]:
     assert process.returncode == 0
 
 
-def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_of_both_releases_live_through_an_upgrade(
+    make: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """Connected and attached programs of either release work with nodes of either. The level rises only after the last
-    old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade."""
+    old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade.
+    The cluster has a secret. With the old release it doesn't encrypt, which is logged, and refused on request."""
+    make.secret = SECRET
+    monkeypatch.setenv("REPLIDICT_SECRET", SECRET)
     monkeypatch.setattr(cmd.Take, "level", LEVEL)
     make.on_open, make.programs_wait = [("replidict.api.internals", "let_attach")], PROGRAMS_WAIT
     addresses = own_addresses(3)
     nodes = make.cluster(addresses)
+    with pytest.raises(SecurityError, match=f"require_encryption=True, and .* runs replidict {PREVIOUS}"):
+        ReplicatedDict.connect(addresses, secret=SECRET, timeout=60, options=Options(require_encryption=True))
+    with pytest.raises(SecurityError, match="has no access tokens: upgrade"):
+        ReplicatedDict.connect(addresses, token=new_token(), timeout=60)
     with (
-        ReplicatedDict.connect(addresses, timeout=60) as connected,
+        ReplicatedDict.connect(addresses, secret=SECRET, timeout=60) as connected,
         ReplicatedDict(nodes[1].path, share=True, timeout=60) as attached,
     ):
 
@@ -219,6 +237,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
                 running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
             ]
             connected["k"] = attached["k"] = 0
+            wait_until(lambda: "signed, but not encrypted" in caplog.text, "the program has warned")
             assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
             for number, node in enumerate(nodes):
                 upgrade(node, kill=number == 1)
