@@ -6,6 +6,7 @@ from replidict.runtime import lazy_cryptography as _lazy_cryptography  # noqa: F
 
 # isort: split
 from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
+from replidict.api.archive import Archive, Past, Version
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
 from replidict.api.locks import Held, Lock, Semaphore
@@ -38,6 +39,7 @@ from replidict.errors import (
     TransactionConflict,
 )
 from replidict.machine.codec import Codec
+from replidict.operations.revert import Reverted
 from replidict.options import Options
 from replidict.security import TLS
 from replidict.status import LockInfo, Member, Status, TokenInfo
@@ -46,6 +48,7 @@ from replidict.version import __version__
 
 __all__ = [
     "AccessDenied",
+    "Archive",
     "Backup",
     "Change",
     "ClosedError",
@@ -74,12 +77,14 @@ __all__ = [
     "NotCommitted",
     "Options",
     "OutcomeUnknown",
+    "Past",
     "Queue",
     "ReadTimeout",
     "Registration",
     "RemovedError",
     "ReplicatedDict",
     "ReplidictError",
+    "Reverted",
     "SecurityError",
     "Semaphore",
     "Status",
@@ -90,6 +95,7 @@ __all__ = [
     "TokenInfo",
     "Transaction",
     "TransactionConflict",
+    "Version",
     "Versioned",
     "Watch",
     "__version__",

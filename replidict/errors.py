@@ -138,6 +138,7 @@ class HistoryLost(ReplidictError, LookupError):
     Open a new watch with `snapshot=True` or `after=error.oldest`.
 
     `Stream.follow` raises this error, too. The attributes are then entry numbers, not revisions: see `Following.next`.
+    `Archive` raises it if it doesn't have a state. It may have those from `oldest` to `current`.
 
     Attributes:
         oldest: The smallest revision that works as `after=`. This node still has every change made after it.

@@ -56,7 +56,7 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
-    "command": {"api", "archive", "client", "protocol", "storage", "machine"},
+    "command": {"api", "operations.revert", "archive", "client", "protocol", "storage", "machine"},
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "operations", "copy", "storage.backup", "machine"},
     "api": {"aio", "sharing", "server", "remote", "operations", "copy", "archive", "storage", "machine", "protocol"},

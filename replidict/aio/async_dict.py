@@ -30,6 +30,7 @@ from replidict.aio.queues import Queue, Stream
 from replidict.aio.registrations import Registration
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import Watch
+from replidict.api.archive import Past
 from replidict.api.core import ABSENT, D, K, T, Unpicklable, V, warn_of_attribute
 from replidict.api.internals import core_of
 from replidict.api.leases import BaseLease, request_lease
@@ -50,6 +51,7 @@ from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
+from replidict.operations.revert import Reverted
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
 from replidict.status import LockInfo, Member, Status, TokenInfo
@@ -875,6 +877,14 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     async def backup(self, path: str | os.PathLike[str]) -> Backup:
         """Write a consistent snapshot of this node's copy to a new file. See `ReplicatedDict.backup`."""
         return await in_thread(lambda: self.sync.backup(path))
+
+    async def revert(self, past: Past, *, dry_run: bool = False, timeout: Seconds | None = None) -> Reverted:
+        """Make the keys what they were in an earlier state. See `ReplicatedDict.revert`.
+
+        This runs in a thread, and a cancelled call still finishes. `Archive.at` blocks, so call that with
+        `asyncio.to_thread`.
+        """
+        return await in_thread(lambda: self.sync.revert(past, dry_run=dry_run, timeout=timeout))
 
     async def close(self) -> None:
         """Stop this node, and release its files and its address. Idempotent.

@@ -7,11 +7,13 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Mut
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import asdict
+from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, Self, TypeVar, overload
 
 from typing_extensions import override
 
+from replidict.api.archive import Past, reverting
 from replidict.api.core import ABSENT, D, DictCore, K, Runner, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, request_lease
@@ -24,6 +26,8 @@ from replidict.api.transaction import Transaction, check_page, conflict
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
+from replidict.archive.replay import no_progress
+from replidict.archive.restoring import restore
 from replidict.copy.effects import Row
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.errors import (
@@ -64,19 +68,18 @@ from replidict.operations.arguments import (
 )
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION, PLAIN
+from replidict.operations.revert import Reverted
 from replidict.operations.value_codec import Typing
 from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
-from replidict.runtime.paths import expand_home
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import LockInfo, Member, Status, TokenInfo
 from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
-from replidict.storage.snapshot import restore
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -2177,21 +2180,64 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return self._runner.backups.make(path)
 
     @staticmethod
-    def restore(backup: str | os.PathLike[str], path: str | os.PathLike[str], *, address: str | None = None) -> None:
-        """Create a node's directory from a backup or an automatic snapshot.
+    def restore(
+        backup: str | os.PathLike[str],
+        path: str | os.PathLike[str],
+        address: str | None = None,
+        at: int | datetime | None = None,
+    ) -> None:
+        """Create a node's directory from a backup or an archive.
 
         The new node is the only member of a new cluster. Open it with the same `path` and `address`.
 
         Args:
-            backup: The path of the backup or snapshot.
+            backup: A backup, an automatic snapshot, a node's directory, or what the members were given as `archive=`.
             path: The directory to create.
             address: "host:port" of the new node, or None for a single node without a network.
+            at: The revision or the time to go back to, as for `Archive.at`. By default, the latest state is restored.
 
         Raises:
-            StorageError: The backup is damaged, or `path` already contains a node; nothing was changed.
-            ValueError: `address` is invalid, or `path` is empty.
+            StorageError: A file is damaged, or `path` already contains a node; nothing was changed.
+            HistoryLost: The archive doesn't have that state; nothing was changed.
+            ValueError: `address` or `at` is invalid, or `path` is empty.
         """
-        restore(expand_home(backup).absolute(), absolute(path), NO_NETWORK if address is None else member_of(address))
+        restore(backup, absolute(path), NO_NETWORK if address is None else member_of(address), at, DEFAULT_CODEC)
+
+    def revert(self, past: Past, *, dry_run: bool = False, timeout: Seconds | None = None) -> Reverted:
+        """Make the keys of this dict or sub-dict what they were in an earlier state. Keys that were added since are
+        deleted, and keys outside a sub-dict are not touched.
+
+        This uses ordinary writes. It is not atomic, and if it fails, it can be repeated. Keys get their old deadlines,
+        and jobs come back as jobs. A key is left alone if it had a lease, has one now, or would have expired by now.
+
+        Args:
+            past: The earlier state of the whole dict, from `Archive.at`.
+            dry_run: Only count the keys that differ, and write nothing.
+            timeout: How long each of the writes may take, in seconds. By default, the dict's timeout.
+
+        Returns:
+            How many keys were added, changed and deleted.
+
+        Raises:
+            TypeError: `past` doesn't come from `Archive.at`.
+            NotCommitted, OutcomeUnknown: A write has failed. Earlier writes of this call have taken effect.
+            ReadTimeout: The current keys could not be read; nothing was changed.
+
+        Example:
+            >>> with ReplicatedDict("shop") as shop:
+            ...     users = shop.sub("users/")
+            ...     users.update(ada=36, bob=41)
+            ...     before = shop.revision
+            ...     users.clear()
+            ...     users.revert(replidict.Archive("shop").at(before))
+            Reverted(added=2, changed=0, deleted=0)
+        """
+        core, seconds = self._core, self._core.seconds(timeout)
+        plan = reverting(core, past)
+        counts = core.run(plan.compare, seconds)
+        if not dry_run:
+            core.run(plan.write, seconds, no_progress)
+        return counts
 
     # -- closing ----------------------------------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ _PLAIN, _COMPRESSED = b"p", b"z"
 _TIME = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?:.*/)?(\d{12,})-(\d{12,})-(\d{8}T\d{6}Z)(?:-\w+)?\.(log|db)")
 
+_encode_into = msgspec.msgpack.Encoder().encode_into
 _decode = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
@@ -100,9 +101,9 @@ def latest_time(entries: Iterable[Entry]) -> int:
 
 def encode_segment(entries: Sequence[Entry], *, compress: bool = False) -> tuple[str, bytes]:
     """Return the name and the content of a segment with these consecutive entries."""
-    kind, body = _PLAIN, msgspec.msgpack.encode(entries)
-    if compress:
-        kind, body = _COMPRESSED, zlib.compress(body, zlib.Z_BEST_SPEED)
+    plain = bytearray()
+    _encode_into(entries, plain)  # unlike `encode`, this doesn't crash if memory runs out
+    kind, body = (_COMPRESSED, zlib.compress(plain, zlib.Z_BEST_SPEED)) if compress else (_PLAIN, plain)
     name = f"{entries[0].index:012d}-{entries[-1].index:012d}-{format_time(latest_time(entries))}.log"
     return name, b"".join((MAGIC, zlib.crc32(body, zlib.crc32(kind)).to_bytes(4), kind, body))
 

@@ -7,13 +7,19 @@ state machine never sees it.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from math import floor
 from typing import NamedTuple
 
 import msgspec
 
+from replidict.machine import commands as cmd
+
 LEVEL = 5
 """From this feature level on, every leader stamps its writes."""
+
+SET_BACK = 0.5
+"""If the wall clock has lost this many seconds between two stamps, it was set back."""
 
 _FIELDS = struct.Struct("<dddq")
 _HEAD = bytes((0xC7, _FIELDS.size, 1))  # MessagePack's `ext 8`, with the type 1
@@ -50,3 +56,36 @@ def stamp_of(command: bytes) -> Stamp | None:
     if command[-_SIZE : -_FIELDS.size] != _HEAD or len(_elements(command)[-1]) != _SIZE:
         return None
     return Stamp(*_FIELDS.unpack(command[-_FIELDS.size :]))
+
+
+class Stamper:
+    """Stamps the first write of each second, and of each term. Only the leader's thread uses it."""
+
+    def __init__(
+        self, level: Callable[[], int], cluster_ms: Callable[[], int], wall_clock: Callable[[], float]
+    ) -> None:
+        """`level` returns the cluster's feature level, and `cluster_ms` its time."""
+        self._level, self._cluster_ms, self._wall_clock = level, cluster_ms, wall_clock
+        self._term = 0  # the term of the last stamp
+        self._stamp = Stamp(0.0, 0.0, 0.0, 0)
+        self._last = self._second = 0.0  # when the last write was appended, and when its second began
+
+    def __call__(self, command: bytes, term: int) -> bytes:
+        """Return a command as it is to be appended in this term."""
+        if not cmd.changes_state(command):
+            return command
+        now = self._wall_clock()
+        previous, self._last = self._last, now
+        if previous <= now < self._second + 1 and term == self._term:
+            return command
+        if self._level() < LEVEL:
+            return command
+        cluster_ms, unadjusted = self._cluster_ms(), 0.0
+        if term != self._term:
+            previous = 0.0
+        else:
+            expected = self._stamp.time + (cluster_ms - self._stamp.cluster_ms) / 1000
+            if now < previous or now < expected - SET_BACK:
+                unadjusted = max(previous, expected)
+        self._term, self._second, self._stamp = term, floor(now), Stamp(now, previous, unadjusted, cluster_ms)
+        return stamped(command, self._stamp)

@@ -1,4 +1,4 @@
-"""The commands for a node's data directory and for backups: `inspect`, `recover`, `backup` and `restore`."""
+"""The commands for a node's data directory and for backups: `inspect`, `recover` and `backup`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ from replidict.storage import schema
 from replidict.storage.directory import new_file
 from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
 from replidict.storage.snapshot import Snapshot, check
-from replidict.storage.snapshot import restore as restore_backup
 
 T = TypeVar("T")
 
@@ -406,7 +405,7 @@ def _print_consequences(found: Survivors) -> None:
 
 # -- backup -----------------------------------------------------------------------------------------------------------
 #
-# `replidict backup`: saves a node's state to a local file. `replidict restore`: founds a new cluster from that file.
+# `replidict backup`: saves a node's state to a local file.
 
 
 @click.command()
@@ -419,7 +418,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     The backup contains every write that has completed on that node, and is verified. An existing file is
     never overwritten. To use the backup, run `replidict restore`.
     """
-    _check_is_file(file)
+    check_is_file(file)
     try:
         with new_file(file) as (temporary, _):
             made = _receive(client, temporary)
@@ -431,7 +430,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     print_result(as_json, result, f"{file}: {made.keys} keys, revision {made.revision}, {size(made.size)}")
 
 
-def _check_is_file(path: Path) -> None:
+def check_is_file(path: Path | str) -> None:
     """Raise `click.UsageError` for `-`, because a backup can't be read from or written to a pipe."""
     if str(path) == "-":
         raise click.UsageError("a backup is a file, not standard input or output: give its name")
@@ -444,20 +443,3 @@ def _receive(client: Client, temporary: Path) -> Snapshot:
     # Query the node first: it disconnects idle clients, and checking a large file is slow.
     hint_without_leader(client, "the backup may lack the newest writes")
     return check(temporary)
-
-
-@click.command()
-@click.argument("backup", type=PATH)
-@click.argument("data", type=PATH)
-@click.option("--address", metavar="HOST:PORT", help="Address of the new node.  [default: no network]")
-@as_json_option
-def restore(backup: Path, data: Path, address: str | None, as_json: bool) -> None:
-    """Start a new cluster from a backup.
-
-    BACKUP is a file from `replidict backup`, or an automatic snapshot. DATA is the directory to create for
-    the first node, which other nodes can then join.
-    """
-    _check_is_file(backup)
-    restore_backup(backup, data, NO_NETWORK if address is None else member_of(address))
-    result = {"done": True, "path": str(data), "address": address}
-    print_result(as_json, result, f"{data} is the first node of a new cluster.")

@@ -109,7 +109,7 @@ def lock(
         _dying_if_interrupted(),
         _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
         closing(ProcessGroup()) as group,
-        _connect(nodes_of(node), timeout, protection) as d,
+        connect_without_copy(nodes_of(node), timeout, protection) as d,
     ):
         try:
             d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
@@ -128,7 +128,8 @@ def lock(
     raise click.exceptions.Exit(status)
 
 
-def _connect(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+def connect_without_copy(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+    """Connect to a cluster for a command that needs more than single requests."""
     # Below level 5, the dict would warn of `copy=`, which the user has not chosen. cron would mail that after each run.
     logging.getLogger("replidict.remote.partial_copy").setLevel(logging.ERROR)
     try:

@@ -14,7 +14,7 @@ import click
 from typing_extensions import override
 
 from replidict.command.cluster import add, bench, break_lock, locks, members, remove, status, transfer
-from replidict.command.disk import backup, inspect_node, recover, restore
+from replidict.command.disk import backup, inspect_node, recover
 from replidict.command.export import export
 from replidict.command.import_file import import_file
 from replidict.command.jobs import jobs
@@ -22,6 +22,7 @@ from replidict.command.keys import delete, get, increment, keys, set_value, watc
 from replidict.command.lock import lock
 from replidict.command.options import PATH, Protection, bytes_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
+from replidict.command.undo import history, restore, revert
 from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
 from replidict.security import is_same
@@ -210,7 +211,7 @@ def main(ctx: click.Context) -> None:
 
 _COMMANDS: Sequence[click.Command] = [
     serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, lock, locks, break_lock,
-    members, add, remove, transfer, backup, restore, recover, inspect_node, bench,
+    members, add, remove, transfer, backup, history, revert, restore, recover, inspect_node, bench,
 ]  # fmt: skip
 for _command in _COMMANDS:
     assert _command.callback is not None

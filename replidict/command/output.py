@@ -79,6 +79,7 @@ CHANGING = {
     "transfer",
     "backup",
     "restore",
+    "revert",
     "recover",
 }
 """Commands that change something before they print the result. If the result can't be printed, the error says that the

@@ -22,7 +22,7 @@ class Row(Item, frozen=True, gc=False, array_like=True, tag=1):
     deadline: int | None = None
     """When the key expires, on the cluster's clock, or None."""
     lease: int | None = None
-    """The lease of a copied key, which expires with it. In an answer, `deadline` accounts for the lease instead."""
+    """The lease with which the key expires. In an answer, `deadline` accounts for that, too."""
     job: JobRecord | None = None
     """The job that the key belongs to, if that was asked for."""
 

@@ -6,20 +6,30 @@ import datetime as dt
 import errno
 import os
 import random
-import re
 import shutil
 import sqlite3
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from threading import get_ident
 
 from typing_extensions import override
 
+from replidict.archive.files import SnapshotFile
+from replidict.archive.node_files import (
+    EXTRA,
+    SNAPSHOTS,
+    UNREADABLE,
+    automatic_name,
+    automatic_snapshots,
+    node_ids,
+    snapshots_of,
+)
 from replidict.copy.waiting import Waiter, run
 from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
 from replidict.node.raft_node import RaftNode
@@ -30,6 +40,7 @@ from replidict.storage.backup import Backup, make_backup, not_made
 from replidict.storage.directory import FAILURES, is_damage, remove, sync, sync_name, used_bytes
 from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import LookUp, Snapshot
+from replidict.storage.store import Store
 
 # -- online backup ----------------------------------------------------------------------------------------------------
 #
@@ -88,17 +99,13 @@ class Backups:
         Raises `ReplidictError` if that fails, or the error that stopped the node. The error message names `target`, the
         file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
         """
-        node = self._node
         if not self.has_data:
             self._await_data(target)
         self._prepare()
-        identity = node.store.identity
-        now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
-        origin = schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
         try:
             look_up = self._look_up_for(temporary, wanted)
             with self._source(temporary) as source, self._reading():
-                snapshot.copy(source, temporary, origin, look_up=look_up)
+                snapshot.copy(source, temporary, self._origin(), look_up=look_up)
             sync(temporary)
             return snapshot.check(temporary, look_up)
         except (StorageError, *FAILURES) as error:
@@ -106,6 +113,21 @@ class Backups:
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._end_if_damaged()
             raise not_made(target, error) from error
+
+    def write_before_start(self, temporary: Path, target: Path) -> Snapshot:
+        """Like `write`, for a node that was just opened, and whose thread is not running. The rows are not checked,
+        because the node has just done that."""
+        try:
+            look_up = self._look_up_for(temporary, snapshot.nothing)
+            snapshot.copy(self._node.store.uri, temporary, self._origin(), look_up=look_up)
+            sync(temporary)
+            return snapshot.describe(temporary)
+        except (StorageError, *FAILURES) as error:
+            raise not_made(target, error) from error
+
+    def _origin(self) -> schema.Origin:
+        identity, now = self._node.store.identity, dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+        return schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
 
     @property
     def has_data(self) -> bool:
@@ -241,31 +263,46 @@ def _check_room(directory: Path, needed: int) -> None:
 #    correct after a restart.
 # 2. The newest `snapshot_retain` snapshots are kept. An old one is deleted only after a new one is complete.
 # 3. A failure is logged, and the node tries again half an hour later. A failed snapshot never stops the node.
+# 4. The local history asks for extra snapshots (see `local_history`). They count like the others, but are deleted when
+#    the node needs their room.
 
 
 logger = Logger(__name__)
 
-DIRECTORY = "snapshots"
 EVERY = 1800.0  # how old the newest snapshot must be before another is made, in seconds
 # How often the thread checks whether a snapshot is due, in seconds. Random jitter of up to 100% is added, so that the
 # nodes of a cluster don't all make their snapshots at once.
 POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
 
-_NAME = re.compile(r"(\d{12,})-\d{8}T\d{6}Z\.db")
-
 
 class Automatic(HelperThread):
     """The thread that makes a node's snapshots."""
 
-    def __init__(self, backups: Backups, directory: Path, retain: int) -> None:
+    def __init__(self, backups: Backups, store: Store, directory: Path, retain: int) -> None:
         """`directory` is the node's directory. If a process was killed while it was making a snapshot, this removes the
         unfinished file."""
         super().__init__(self._make_due, "snapshots")
-        self._backups, self._directory, self._retain = backups, directory / DIRECTORY, retain
-        self._not_before = -inf
+        self._backups, self._home, self._directory, self._retain = backups, directory, directory / SNAPSHOTS, retain
+        self._ids = node_ids(store.identity, store.recovered)
+        self._not_before = self._no_extra_before = -inf
         self._complained = False
+        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._wants_extra: Callable[[], bool] = lambda: False
+        self.on_pruned: Callable[[], None] = lambda: None
+        """Called after old snapshots were deleted."""
         remove(self._directory / UNFINISHED)
+        for file in self._kept():
+            # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
+            if file.index > store.log.last_index:
+                with suppress(OSError):
+                    (directory / file.name).rename(directory / file.name.replace(".db", ".ahead.db"))
+        self._own = self._kept()
+
+    @property
+    def indexes(self) -> list[int]:
+        """The index of each of this node's snapshots."""
+        return [file.index for file in self._own if file.index != UNREADABLE]
 
     @override
     def start(self) -> None:
@@ -273,48 +310,88 @@ class Automatic(HelperThread):
         if self._retain:
             super().start()
 
-    def _make_due(self) -> None:
-        while not self._stopping.wait(POLL_INTERVAL * (1 + random.random())):
-            if clock() >= self._not_before and self._backups.has_data and not self._backups.files_lost and self._due():
-                self._take()
+    @override
+    def stop(self) -> None:
+        super().stop()
+        self._wakes.put(None)
 
-    def _kept(self) -> list[tuple[int, Path]]:
-        """Return the existing snapshots with their revisions, oldest first."""
+    def ask(self, wanted: Callable[[], bool]) -> None:
+        """Take an extra snapshot as soon as possible, and whenever `wanted` returns True from now on."""
+        self._wants_extra = wanted
+        if self._wakes.empty():
+            self._wakes.put(None)
+
+    def take_before_start(self) -> None:
+        """Take an extra snapshot in the calling thread. The node's thread must not be running."""
+        self._take(self._backups.write_before_start, extra=True)
+
+    def drop_extras(self) -> bool:
+        """Delete the extra snapshots (rule 4). Returns whether there were any."""
+        extras = [file for file in self._own if EXTRA in file.name]
+        if extras:
+            self._own, self._no_extra_before = (
+                [file for file in self._own if file not in extras],
+                clock() + POLL_INTERVAL,
+            )
+            for file in extras:
+                remove(self._home / file.name)
+        return bool(extras)
+
+    def _make_due(self) -> None:
+        poll_at = clock() + POLL_INTERVAL * (1 + random.random())
+        while True:
+            with suppress(Empty):
+                self._wakes.get(timeout=max(poll_at - clock(), 0.0))
+            if self._stopping.is_set:
+                return
+            if polls := clock() >= poll_at:
+                poll_at = clock() + POLL_INTERVAL * (1 + random.random())
+            if self._backups.files_lost:
+                continue
+            if polls and clock() >= self._not_before and self._backups.has_data and self._due():
+                self._take()
+            elif clock() >= self._no_extra_before and self._wants_extra():
+                self._take(extra=True)
+
+    def _kept(self) -> list[SnapshotFile]:
+        """Return this node's snapshots, oldest first."""
         try:
-            found = [(_NAME.fullmatch(path.name), path) for path in self._directory.iterdir()]
+            return snapshots_of(self._home, self._ids)
         except OSError:
             return []
-        return sorted((int(match[1]), path) for match, path in found if match)
 
     def _due(self) -> bool:
-        kept = self._kept()
+        self._own = kept = self._kept()
         if not kept:
             return self._backups.revision > 0
-        revision, newest = kept[-1]
         try:
-            age = time.time() - newest.stat().st_mtime
+            age = time.time() - (self._home / kept[-1].name).stat().st_mtime
         except OSError:
             return False
-        return self._backups.revision != revision and not 0 <= age < EVERY
+        return self._backups.revision != kept[-1].revision and not 0 <= age < EVERY
 
-    def _take(self) -> None:
+    def _take(self, write: Callable[[Path, Path], Snapshot] | None = None, *, extra: bool = False) -> None:
         unfinished = self._directory / UNFINISHED
         try:
             if not self._directory.exists():
                 self._directory.mkdir(mode=0o700)
                 sync_name(self._directory)
-            made = self._backups.write(unfinished, self._directory)
-            now = dt.datetime.now(dt.UTC)
-            kept = unfinished.rename(self._directory / f"{made.revision:012d}-{now:%Y%m%dT%H%M%SZ}.db")
+            made = (write or self._backups.write)(unfinished, self._directory)
+            kept = unfinished.replace(self._directory / automatic_name(made.revision, time.time(), extra))
             sync(self._directory)
+            found = automatic_snapshots(self._home)
         except (OSError, ReplidictError) as error:
             remove(unfinished)
-            self._not_before = clock() + EVERY
+            self._not_before, self._no_extra_before = clock() + EVERY, clock() + POLL_INTERVAL
             if not self._stopping.is_set and not self._complained:
                 self._complained = True
                 logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
             return
         self._complained = False
         logger.info("%s: kept a snapshot of revision %d", kept, made.revision)
-        for _, path in self._kept()[: -self._retain]:
-            remove(path)
+        found.sort(key=lambda pair: pair[1] in self._ids)  # those of an earlier node in this directory go first
+        for file, _ in found[: -self._retain]:
+            remove(self._home / file.name)
+        self._own = self._kept()
+        if len(found) > self._retain:
+            self.on_pruned()

@@ -123,6 +123,8 @@ class RaftNode(DictCopy, EngineListener):
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
         self.observers: tuple[ApplyObserver, ...] = ()
+        self.after_snapshot: Callable[[], None] = lambda: None
+        """Called when a snapshot has replaced the state and the log."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = -inf
@@ -192,6 +194,7 @@ class RaftNode(DictCopy, EngineListener):
         super().on_snapshot_installed()
         for observer in self.observers:
             observer.on_snapshot_installed()
+        self.after_snapshot()
 
     @override
     def before_sending(self) -> None:

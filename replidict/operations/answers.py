@@ -62,8 +62,10 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
     """Return the row of an answer."""
-    deadline = machine.coordination.leases.deadline(item.position)
-    return Row(item.key, item.value if values else b"", item.revision, item.position, deadline, None, job)
+    leases, value = machine.coordination.leases, item.value if values else b""
+    if (expiring := leases.expiring.get(item.position)) is None:
+        return Row(item.key, value, item.revision, item.position, None, None, job)
+    return Row(item.key, value, item.revision, item.position, leases.deadline(item.position), expiring.lease, job)
 
 
 def _find(copy: DictCopy, query: q.Find) -> Answer:

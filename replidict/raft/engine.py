@@ -98,6 +98,8 @@ class Engine(SyncObj):
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
+        self.before_applying: Callable[[int, int], None] | None = None
+        """Called with the index and the term of the last of the entries that are about to be applied."""
         self._socket_poller = make_poller()
         super().__init__(Node(self.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
@@ -240,7 +242,10 @@ class Engine(SyncObj):
             last = wanted
         if index >= last:
             return
-        for entry in state.log.entries_from(index + 1, APPLY_BYTES, last):
+        entries = state.log.entries_from(index + 1, APPLY_BYTES, last)
+        if self.before_applying is not None:
+            self.before_applying(entries[-1].index, entries[-1].term)
+        for entry in entries:
             outcome = machine.apply(entry.index, entry.command)
             index = state.last_applied = entry.index
             if outcome is not None:

@@ -112,6 +112,7 @@ class InstallSnapshot:
         self._drop_current()
         store = self._state.store
         store.wanted_after[SNAPSHOT] = store.applied.index
+        store.measure(store.used_bytes() // 2)  # the history gives way
         target = self._directory / OUTGOING
         self._began = self._state.clock()
         self._making = self._background.submit(partial(snapshot.create, checked=self._suspect), store.uri, target)
@@ -296,6 +297,7 @@ class InstallSnapshot:
                 self._answer(peer, message)
                 return
             self.forget_incoming()
+            self._state.store.measure(message.total_bytes)  # the history gives way
             spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
             incoming = self._incoming = _Incoming(peer, message, self._directory / INCOMING)
         incoming.peer = peer

@@ -182,6 +182,8 @@ class ReplicatedLog:
 
     def __init__(self, state: RaftState, network: TransportInterface) -> None:
         self._state, self._network = state, network
+        self.stamp: Callable[[bytes, int], bytes] | None = None
+        """Takes a command and the term, and returns the command to append (see `archive.stamps`)."""
 
     def append(self, command: bytes) -> None:
         """Append a command as an entry of the current term. Only the leader may call this."""
@@ -189,6 +191,8 @@ class ReplicatedLog:
         assert state.role is LEADER
         if command[1:2] == cmd.TIMED:
             state.listener.before_timed_entry()
+        if self.stamp is not None:
+            command = self.stamp(command, state.term)
         self.extend([Entry(state.log.last_index + 1, state.term, command)])
 
     def extend(self, entries: list[Entry]) -> None:

@@ -535,7 +535,7 @@ class Workers:
         for _ in range(len(self._threads)):
             self._signals.put(None)
 
-    def join(self) -> None:
-        """Wait until the jobs in progress have finished."""
+    def join(self, timeout: float | None = None) -> None:
+        """Wait until the jobs in progress have finished, for at most `timeout` seconds each."""
         for thread in list(self._threads.values()):
-            thread.join()
+            thread.join(timeout)

@@ -20,6 +20,7 @@ from pathlib import Path
 from pysyncobj.node import Node as NodeName
 from typing_extensions import override
 
+from replidict.archive.stamps import Stamper
 from replidict.client import Client
 from replidict.copy.dict_copy import STUCK_POLL
 from replidict.copy.runner import ThreadRunner, open_runners
@@ -27,6 +28,7 @@ from replidict.errors import ClosedError, ReplidictError, SecurityError, Storage
 from replidict.machine.codec import Codec
 from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
 from replidict.node.backups import Automatic, Backups
+from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
 from replidict.protocol.copy_messages import NodeSettings
@@ -166,8 +168,15 @@ class NodeRunner(ThreadRunner):
             )
             self.address, self.path = store.identity.address, directory.path
             self._check_founders(settings.founders)
-            self.node.recover()
+            self.node.engine.replicated_log.stamp = Stamper(
+                partial(getattr, self.node.machine, "level"), self.node.cluster_clock.now, time.time
+            )
             self.backups = Backups(self.node, self.directory.path)
+            self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)
+            self.history = LocalHistory(self.node, self.directory.path, self._automatic, options)
+            cleanup.callback(self.history.stop)
+            self.node.recover()
+            self.history.begin()
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
             self._request_handler: RequestHandler | None = None
@@ -182,7 +191,6 @@ class NodeRunner(ThreadRunner):
                 self._request_handler = RequestHandler(
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
-            self._automatic = Automatic(self.backups, self.directory.path, options.snapshot_retain)
             self._helpers.append(self._automatic)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
@@ -355,6 +363,7 @@ class NodeRunner(ThreadRunner):
             return
         # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
         self._automatic.join(self._stuck_after)
+        self.history.join(self._stuck_after)
         for part in (*self._helpers, self._request_handler, self._attached, self._connected):
             if part is not None and part is not self._automatic:
                 part.join()
@@ -400,6 +409,7 @@ class NodeRunner(ThreadRunner):
         if self._request_handler is not None:
             self._request_handler.close()
         self.backups.end(error)
+        self.history.stop()
 
     @override
     def _release(self) -> None:
@@ -419,6 +429,7 @@ class NodeRunner(ThreadRunner):
                 "can use it, too"
             )
         )
+        self.history.stop()
         _of_parents.append(self.node)
 
 

@@ -88,6 +88,10 @@ class CachedLog:
             return None
         return self._read(index, index, 0)[0].term
 
+    def bytes_after(self, index: int) -> int:
+        """Return the size of the entries after `index`, which must not be above `last_index`."""
+        return sum(islice(reversed(self._sizes), self.last_index - index))
+
     def remembered(self, index: int) -> Entry | None:
         """Return the entry at `index` if it is in memory, or None. `index` must not be above `last_index`."""
         first = self._memory[0].index if self._memory else self.last_index + 1
@@ -296,3 +300,6 @@ table."""
 
 LOG_RETAIN_BYTES = 64 * 1024 * 1024
 """A node normally keeps at most this many bytes of log entries."""
+
+KEEP_BYTES = 256 * 1024 * 1024
+"""A log that is larger than this no longer waits for an archive."""

@@ -179,7 +179,9 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             if (path / "mark").exists():
                 mark = HighWaterMark(path / "mark", os.O_RDONLY)
                 ends.callback(mark.close)
-            db = ends.enter_context(closing(sqlite3.connect(_readable(file, ends), uri=True, isolation_level=None)))
+            db = ends.enter_context(
+                closing(sqlite3.connect(readable(file, ends, is_locked=True), uri=True, isolation_level=None))
+            )
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
@@ -210,20 +212,21 @@ def _wal(file: Path) -> Path:
     return Path(f"{file}-wal")
 
 
-def _readable(file: Path, ends: ExitStack) -> str:
+def readable(file: Path, ends: ExitStack, *, is_locked: bool = False) -> str:
     """Return a URI with which SQLite can read this file without changing it (rule 1). Any files that are created for
-    this are removed when `ends` is closed."""
+    this are removed when `ends` is closed, except those that a node may be using, unless its directory `is_locked`."""
     uri, shm = file.absolute().as_uri(), Path(f"{file}-shm")
     if not _wal(file).exists():
         return f"{uri}?immutable=1"
-    if not os.path.lexists(shm):
+    if is_locked and not os.path.lexists(shm):
         ends.callback(directory.remove, shm)
     try:
         with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as db:
             db.execute("PRAGMA schema_version").fetchone()
         return f"{uri}?mode=ro"
-    except sqlite3.OperationalError:
-        pass  # SQLite can't create the index here, or the file is damaged
+    except sqlite3.OperationalError as error:  # SQLite can't create the index here, or the file is damaged
+        if not is_locked and error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
+            raise  # a node may be running, so a copy would be torn
     temporary = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
     copied = temporary / FILE_NAME
     try:

@@ -91,7 +91,7 @@ def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
         look_up = partial(directory.spare_reserve, target.parent)
         look_up()
         copy(source_uri, target, look_up=look_up)
-        return check(target) if checked else _read(target, lambda db, applied: None)[0]
+        return check(target) if checked else describe(target)
     except (StorageError, *directory.FAILURES) as error:
         remove(target)
         if isinstance(error, StorageError) or directory.is_damage(error):
@@ -177,6 +177,11 @@ def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
     return _read(path, partial(check_rows, look_up=look_up), look_up)[0]
 
 
+def describe(path: Path) -> Snapshot:
+    """Like `check`, but don't check the rows."""
+    return _read(path, lambda db, applied: None)[0]
+
+
 def load(path: Path) -> tuple[Snapshot, LoadedState]:
     """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
     return _read(path, load_state)
@@ -260,25 +265,37 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> Non
 #    ones since the backup. Otherwise, for example, an ETag from the old cluster could match a different value here.
 
 
-def restore(backup: Path, path: Path, address: str) -> None:
-    """Create a new node from a backup. `path` is the new node's directory, and `address` is its address. Raises
-    `StorageError` if the backup can't be used, or if the directory already contains a node."""
+def restore(backup: Path, path: Path, address: str) -> int:
+    """Create a new node from a backup, and return the backup's revision. `path` is the new node's directory, and
+    `address` is its address. Raises `StorageError` if the backup can't be used, or if the directory already contains a
+    node."""
     check_sqlite()
     held = check(backup)
     if held.origin is None:
         raise StorageError(f"{backup}: not a backup, but a snapshot that one node was sending to another")
-    _refuse_a_node(path)
+
+    def copy_rows(db: sqlite3.Connection) -> Applied:
+        db.execute("ATTACH ? AS backup", (f"{backup.absolute().as_uri()}?mode=ro",))
+        db.execute("INSERT INTO state SELECT * FROM backup.state")
+        if has_system_rows(held.format):
+            db.execute("INSERT INTO kept SELECT * FROM backup.kept")
+        applied: Applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
+        return applied
+
+    found_node(path, address, copy_rows)
+    return held.revision
+
+
+def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied]) -> None:
+    """Like `restore`, for the state that `write_rows` writes to the tables `state` and `kept`, and then describes."""
+    refuse_a_node(path)
     node_id = uuid.uuid4().hex
     members = schema.Members(0, [address], [], {address: node_id})
 
     def fill(db: sqlite3.Connection) -> None:
-        db.execute("ATTACH ? AS backup", (f"{backup.absolute().as_uri()}?mode=ro",))
         db.execute("BEGIN")
         schema.FileFormat(db).upgrade_to(LEVEL)  # the node would do this at its start, because it is the only member
-        db.execute("INSERT INTO state SELECT * FROM backup.state")
-        if has_system_rows(held.format):
-            db.execute("INSERT INTO kept SELECT * FROM backup.kept")
-        applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
+        applied = write_rows(db)
         revision = schema.later_number(applied.revision)
         applied = msgspec.structs.replace(
             applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db)
@@ -301,7 +318,7 @@ def restore(backup: Path, path: Path, address: str) -> None:
     finally:
         target.close()
     if not made:
-        _refuse_a_node(path)
+        refuse_a_node(path)
 
 
 def _skip_numbers(db: sqlite3.Connection) -> int:
@@ -317,7 +334,7 @@ def _skip_numbers(db: sqlite3.Connection) -> int:
     return len(system_rows | changed)
 
 
-def _refuse_a_node(path: Path) -> None:
+def refuse_a_node(path: Path) -> None:
     """Raise `StorageError` if the directory contains a node, or files that a node has left behind."""
     present = sorted(
         name for name in (FILE_NAME, f"{FILE_NAME}-wal", "mark", "joining", "snapshots") if (path / name).exists()

@@ -72,6 +72,15 @@ class Store:
         self.log_retain = log_retain
         # The log keeps all entries after the lowest of these indices. The keys name the tasks that need the entries.
         self.wanted_after: dict[str, int] = {}
+        self.kept_after: dict[str, int] = {}
+        """Like `wanted_after`, for archives. It is ignored if the log is very large, or the disk is full."""
+        self.is_held_back = False
+        """Whether the last compaction would have deleted more entries without `kept_after`."""
+        self.on_compact: Callable[[], None] = lambda: None
+        """Called whenever the store looks for log entries to delete."""
+        self.give_way: Callable[[int], bool] = lambda lacking: False
+        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. It may delete
+        files that the node can do without, and returns whether it did."""
         self._db = connection
         self._mark = mark
         self._failed: StorageError | None = None
@@ -449,7 +458,7 @@ class Store:
         size += self.log.appended_bytes
         if size <= self._unmeasured:
             return True
-        if self.measure() < size and (self.table.behind or self._tidy_since != self.commits):
+        if self.measure(size) < size and (self.table.behind or self._tidy_since != self.commits):
             self.tidy(self._reserve // 2)
             self.measure()
         return self.room is None or size <= self.room
@@ -465,9 +474,9 @@ class Store:
                     return False
         return True
 
-    def measure(self) -> float:
-        """Measure the free space on the disk, and return how many bytes of values can still be stored. Raises
-        `StorageError`."""
+    def measure(self, needed: int = 0) -> float:
+        """Measure the free space on the disk, and return how many bytes of values can still be stored. If that is not
+        well above `needed`, other files give way first. Raises `StorageError`."""
         room = None
         if self._file is not None:
             # `OSError` is raised if the directory was removed or renamed, which `check_files` reports.
@@ -476,6 +485,8 @@ class Store:
                 free, self._reserve = directory.room(self._db, self._file, log_reusable)
                 # Changes that are not in the state table yet must still be written twice (see `directory.room`).
                 room = free - 2 * self.table.bytes_behind
+                if self.give_way(2 * (needed - room)):  # a value is written twice
+                    room = directory.room(self._db, self._file, log_reusable)[0] - 2 * self.table.bytes_behind
                 self._adjust_ballast(self._file)
         self.room, left = room, inf if room is None else room
         self._unmeasured = min(left, directory.MEASURE_EVERY)
@@ -509,6 +520,12 @@ class Store:
             self._log_copied = self.checkpoint()
         self._tidy_since = self.commits
 
+    def compact(self) -> None:
+        """Delete old log entries now, instead of at the next step of the state table. Raises `StorageError`."""
+        if not self.pending:
+            with self._write(), self._transaction():
+                self._compact()
+
     def checkpoint(self) -> bool:
         """Run a checkpoint, which copies the write-ahead log to the database file. The database file grows and shrinks
         only during checkpoints. Returns False if a reader or a full disk prevented a complete copy."""
@@ -522,6 +539,11 @@ class Store:
         """Return how many pages the database has, and how many are free. Raises `StorageError`."""
         with self.errors("read"):
             return directory.count_pages(self._db)[:2]
+
+    def used_bytes(self) -> int:
+        """Return how many bytes of the database are in use. Raises `StorageError`."""
+        pages, free = self.pages()
+        return (pages - free) * self._page_bytes
 
     def shorten(self, pages: int, until: Callable[[], bool]) -> int:
         """Remove up to `pages` free pages from the database, but stop early when `until` returns True. Returns how many
@@ -548,6 +570,10 @@ class Store:
         excess = self.log.excess(self.log_retain, most_bytes, log.COMPACT_STEP)
         wanted = self.wanted_after.values()
         last = min(self.applied.index, self.log.start.index + excess, self.log.durable_index, *wanted)
+        has_room = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
+        kept = min(self.kept_after.values(), default=last) if has_room else last
+        self.is_held_back, last = kept < last, min(kept, last)
+        self.on_compact()
         if last > self.log.start.index:
             self._delete_entries(last)
             return True

@@ -126,6 +126,7 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
     with opened(path, share=share) as d:
         d["precious"] = 1
         if loss == "emptied":
+            shutil.rmtree(path / "history")
             for file in list(path.iterdir()):
                 file.unlink()
         else:

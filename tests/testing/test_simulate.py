@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
+from replidict import Archive, NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
 from replidict.testing import FAULTS, SimulationFailed, simulate
 from tests.testing.simulated_programs import RIGHT, Counting, LockOfAdd, count, in_one_command, read_and_write
 
@@ -166,9 +166,10 @@ def test_without_faults_nothing_goes_wrong() -> None:
     assert sorted(ended) == [0, 1, 2]
 
 
-def test_what_would_wait_in_real_time_is_refused() -> None:
+def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
     """`d.sync` refuses every method that waits, before it does anything, because only simulated time could end the
     wait. These are all methods of `ReplicatedDict` that are not listed here."""
+    ReplicatedDict(tmp_path).close()
     reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
     reads += " queue stream sub ttl values"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
@@ -180,6 +181,7 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],), "create_token": ("name",), "tokens": (),
         "revoke_token": ("name",),
+        "revert": (Archive(tmp_path).at(),),
     }  # fmt: skip
     named = {"break_lock": {"token": 1}, "replace": {"revision": 1}, "set_if": {"revision": 1}}
     refused: list[str] = []

@@ -1,0 +1,158 @@
+"""`Archive`: reads earlier states of a dict, and the history of its keys."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import time
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+from typing_extensions import override
+
+from replidict.api.core import DictCore
+from replidict.api.views import contents
+from replidict.archive.replay import KeyHistory, Progress, Replay, check_when, no_progress, reading, state_at
+from replidict.archive.urls import place_at
+from replidict.errors import brief
+from replidict.machine.codec import DEFAULT_CODEC, Codec, value_of
+from replidict.machine.custom_codec import labelled
+from replidict.machine.equality import canonical_key_of
+from replidict.operations.arguments import warn_caller
+from replidict.operations.revert import Reverting
+
+
+class Version(NamedTuple):
+    """One change to a key, as `Archive.history` returns it.
+
+    Attributes:
+        revision: The revision of the change. `archive.at(revision - 1)` is the state just before it.
+        time: When the change was made, to within a second, by the leader's clock. None if the change is older than
+            the archive's log, or was made below feature level 5.
+        kind: "set", "delete" or "expire".
+        value: The new value, or None if the key was removed.
+    """
+
+    revision: int
+    time: dt.datetime | None
+    kind: Literal["set", "delete", "expire"]
+    value: Any
+
+
+class Past(Mapping[Any, Any]):
+    """The whole dict as it was at one revision: a read-only mapping, which `Archive.at` returns."""
+
+    def __init__(self, state: Replay, decode: Callable[[object, bytes], Any]) -> None:
+        self._state, self._decode = state, decode
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last change that this state includes."""
+        return self._state.revision
+
+    @override
+    def __getitem__(self, key: Hashable) -> Any:
+        item = self._state.find(key)
+        if item is None:
+            raise KeyError(key)
+        return self._decode(key, item.value)
+
+    @override
+    def __contains__(self, key: object) -> bool:
+        return self._state.find(key) is not None
+
+    @override
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._state.copy())
+
+    @override
+    def __len__(self) -> int:
+        return len(self._state.items)
+
+    @override
+    def __repr__(self) -> str:
+        return f"<Past at revision {self.revision}: {contents(self._state.copy().items(), self._decode)}>"
+
+
+class Archive:
+    """The history of a dict: its earlier states, and the changes to each key.
+
+    Every call reads the files anew, so it sees what has been written since. Nothing is kept open.
+
+    Args:
+        location: A node's directory, even while the node runs; what the members were given as `archive=`; or a
+            backup file, which has only one state.
+        codec: The codec with which the values were written.
+
+    Example:
+        >>> with ReplicatedDict("settings") as settings:
+        ...     settings["theme"] = "dark"
+        ...     settings["theme"] = "a mistake"
+        >>> archive = replidict.Archive("settings")
+        >>> [(version.revision, version.value) for version in archive.history("theme")]
+        [(1, 'dark'), (2, 'a mistake')]
+        >>> archive.at(1)["theme"]
+        'dark'
+    """
+
+    def __init__(self, location: str | os.PathLike[str], *, codec: Codec = DEFAULT_CODEC) -> None:
+        place_at(location)  # checks it
+        self._location, self._codec = location, codec
+
+    def at(self, when: int | dt.datetime | None = None, *, progress: Progress = no_progress) -> Past:
+        """Return the dict as it was at a revision or at a time. The whole state is loaded into memory.
+
+        The state at a time never includes a later write, and may lack those of the second before.
+
+        Args:
+            when: A revision, a `datetime` with a time zone, or None for the latest state.
+            progress: Called now and then with the fraction of the work that is done.
+
+        Raises:
+            HistoryLost: The archive doesn't have that state. The message says what it has.
+            StorageError: There is no archive at this location, or one of its files is damaged.
+            ValueError: `when` is negative, or has no time zone.
+        """
+        check_when(when)
+        state = reading(self._location, partial(state_at, when=when, codec=self._codec, progress=progress))
+        return Past(state, partial(value_of, labelled(self._codec, state.is_fully_labelled).decode))
+
+    def history(self, key: Hashable, *, progress: Progress = no_progress) -> list[Version]:
+        """Return the changes to a key, oldest first. If the key is older than the archive, the list begins with the
+        value that it had then. If the archive has a gap, a warning says so.
+
+        Args:
+            key: The key, with the prefix of its sub-dict.
+            progress: Called now and then with the fraction of the work that is done.
+
+        Raises:
+            HistoryLost: The end of the archive can't be reached, because a file is missing.
+            StorageError: There is no archive at this location, or one of its files is damaged.
+            DecodingError: One of the values can't be decoded.
+        """
+        hash(key)
+        where = key if type(key) is str else canonical_key_of(key)
+        found = reading(self._location, partial(KeyHistory, key=where, codec=self._codec, progress=progress))
+        for gap in found.gaps:
+            warn_caller(f"the history of {brief(key)} may be incomplete. {gap}")
+        decode = labelled(self._codec, found.is_fully_labelled).decode
+        return [
+            Version(
+                revision,
+                None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC),
+                kind,
+                None if data is None else value_of(decode, key, data),
+            )
+            for revision, seconds, kind, data in found.versions
+        ]
+
+
+def reverting(core: DictCore[Any, Any], past: Past) -> Reverting:
+    """Prepare to make a view equal to an earlier state. Raises `TypeError` if `past` is something else."""
+    if not isinstance(past, Past):
+        raise TypeError(f"revert needs what Archive.at returns, not a {type(past).__name__}")
+    state = past._state
+    return Reverting(
+        core.keyspace, state, lambda: max(int((time.time() - state.epoch) * 1000), state.coordination.clock.now)
+    )

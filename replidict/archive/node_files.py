@@ -1,0 +1,102 @@
+"""The files that make a node's directory an archive.
+
+`snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
+newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
+the same directory is never continued.
+"""
+
+from __future__ import annotations
+
+import mmap
+import re
+import sqlite3
+import sys
+from collections.abc import Collection
+from contextlib import closing
+from pathlib import Path
+
+from replidict.archive.files import SnapshotFile, format_time, parse_time
+from replidict.storage import schema
+from replidict.storage.directory import FAILURES, private
+
+SNAPSHOTS, HISTORY, COMMITTED = "snapshots", "history", "committed"
+
+EXTRA = "-extra"
+"""Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""
+
+UNREADABLE = -1
+"""The `index` of a snapshot that can't be read."""
+
+_NAME = re.compile(rf"(\d{{12,}})-(\d{{8}}T\d{{6}}Z)(?:{EXTRA})?\.db")
+
+
+def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> list[str]:
+    """Return the ids that the node in a directory has had, the first one last. Each recovery gives it a new one."""
+    return [identity.node_id, *(each.node_id for each in schema.old_clusters(recovered).values())]
+
+
+def automatic_name(revision: int, seconds: float, extra: bool) -> str:
+    """Return the name for an automatic snapshot that was complete at the time `seconds`."""
+    return f"{revision:012d}-{format_time(seconds)}{EXTRA if extra else ''}.db"
+
+
+def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
+    """Return the automatic snapshots in a node's directory, oldest first, each with the id of the node that took it.
+    Raises `OSError`."""
+    folder, found = directory / SNAPSHOTS, []
+    for path in folder.iterdir() if folder.is_dir() else ():
+        if match := _NAME.fullmatch(path.name):
+            try:
+                with closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1&mode=ro", uri=True)) as db:
+                    metadata = schema.read_metadata(schema.metadata_rows(db))
+                index, node_id = metadata["applied"].index, metadata["origin"].node_id
+            except (KeyError, schema.Damage, *FAILURES):
+                index, node_id = UNREADABLE, ""
+            found.append(
+                (SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, int(match[1]), parse_time(match[2])), node_id)
+            )
+    return sorted(found, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
+
+
+def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
+    """Return those of the `automatic_snapshots` that the node with these ids has taken, or may have."""
+    return [file for file, node_id in automatic_snapshots(directory) if not node_id or node_id in ids]
+
+
+class CommitMark:
+    """The file `committed`: the index and the term of the last entry that a node has begun to apply.
+
+    The Raft log can't say which of its last entries are committed. The file is mapped into memory, so that the node
+    needs no system call to update it before it answers a write. It is never synced, so readers compare it with the log.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file. Raises `OSError`."""
+        known = self.read(path)
+        with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=private) as file:
+            file.write(b"".join(number.to_bytes(8, sys.byteorder) for number in known))  # this allocates the space
+            self._map = mmap.mmap(file.fileno(), 16)
+        self._numbers = memoryview(self._map).cast("Q")
+
+    def note(self, index: int, term: int) -> None:
+        """Record that this entry is committed."""
+        self._numbers[1] = term
+        self._numbers[0] = index
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self._numbers.release()
+        self._map.close()
+
+    @staticmethod
+    def read(path: Path) -> tuple[int, int]:
+        """Return the index and the term, or zeros if there is no such file. Raises `OSError`."""
+        last = None
+        while True:  # until two reads agree, because the node may be changing a number
+            try:
+                content = path.read_bytes()
+            except FileNotFoundError:
+                return 0, 0
+            if content == last:
+                return int.from_bytes(content[:8], sys.byteorder), int.from_bytes(content[8:16], sys.byteorder)
+            last = content

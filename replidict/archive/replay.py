@@ -1,0 +1,333 @@
+"""Rebuilds an earlier state of a dict from an archive, with the ordinary state machine.
+
+Rules:
+
+1. A replay starts from the newest snapshot that is not too new, and never crosses a gap in the log.
+2. The state at a revision is the one just before the next revision begins, even in the middle of a log entry. So it
+   includes what was changed since without a revision, such as a ttl or the attempts of a job.
+3. The state at a time ends before the first write that may be later (see `stamps`), even if the clock was set back
+   afterwards. If the archive can't tell when the writes before that were made, there is no such state.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import sys
+import time
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import suppress
+from typing import Literal, NamedTuple, NoReturn, TypeAlias, TypeVar
+
+from typing_extensions import override
+
+from replidict.archive.files import SnapshotFile
+from replidict.archive.sources import BEGINNING, Contents, open_source
+from replidict.archive.stamps import Stamp, stamp_of
+from replidict.errors import HistoryLost, StorageError, brief
+from replidict.machine import commands as cmd
+from replidict.machine.codec import Codec
+from replidict.machine.digest import StateDigest
+from replidict.machine.equality import canonical_key
+from replidict.machine.outcomes import Changes, Item
+from replidict.machine.queue_operations import adopt_new
+from replidict.machine.state_machine import StateMachine
+from replidict.protocol.peer_messages import Entry
+
+T = TypeVar("T")
+
+When: TypeAlias = int | dt.datetime | None
+Progress: TypeAlias = Callable[[float], None]
+"""Is called with the fraction of the work that is done."""
+
+TRIES = 5
+"""How often a read begins if files vanish under it, because they are being merged or pruned."""
+
+_NEVER = sys.maxsize
+
+
+def no_progress(done: float) -> None:
+    """The default `Progress`."""
+
+
+def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
+    """Call `read` with what an archive contains now."""
+    for _ in range(TRIES - 1):
+        try:
+            return read(open_source(location))
+        except StorageError as error:
+            if not isinstance(error.__cause__, FileNotFoundError):
+                raise
+    return read(open_source(location))
+
+
+# -- the state machine ------------------------------------------------------------------------------------------------
+
+
+class _AtLimit(BaseException):
+    """Interrupts a log entry. It is no `Exception`, because the state machine would take that for a failure."""
+
+
+class _NoDigest(StateDigest):
+    """Saves the hashing, which nobody would compare."""
+
+    @override
+    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
+        pass
+
+
+class Replay(StateMachine):
+    """A state machine that starts from a snapshot, and can stop at any revision."""
+
+    def __init__(self, source: Contents, base: SnapshotFile, codec: Codec, limit: int = _NEVER) -> None:
+        """`limit` is the last revision to be made. Raises `StorageError` if the snapshot can't be read."""
+        self._limit, self._revision = limit, 0
+        super().__init__(codec, _NEVER)
+        self._source = source
+        try:
+            state, self.term = source.load(base)
+        except StorageError as error:
+            raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
+        self.load(state)
+        self._digest = _NoDigest()
+        self.stamp: Stamp | None = None
+        """The stamp that belongs to the entry that was applied last, if it is known."""
+        self.epoch = (base.time or time.time()) - self.coordination.clock.now / 1000
+        """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
+
+    @property
+    @override
+    def revision(self) -> int:
+        return self._revision
+
+    @revision.setter
+    def revision(self, revision: int) -> None:
+        if revision > self._limit:  # every operation raises the revision before it changes a key
+            raise _AtLimit
+        self._revision = revision
+
+    @override
+    def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
+        return None if self._revision + len(operations) > self._limit else super()._put_all(operations)
+
+    @override
+    def _perform(self, operation: cmd.Operation) -> cmd.Result:
+        if self._revision == self._limit and type(operation) is cmd.FinishJob:
+            raise _AtLimit  # it forgets the job before it raises the revision
+        return super()._perform(operation)
+
+    def run(self, last: int, progress: Progress, after_entry: Callable[[], None] | None = None) -> None:
+        """Apply the log up to the index `last`, or until the last revision is complete. Raises `StorageError`."""
+        first = self.applied_index
+        with suppress(_AtLimit):
+            for entries in self._segments(last):
+                for entry in entries:
+                    self._apply_entry(entry)
+                    if after_entry is not None:
+                        after_entry()
+                self.take_changes()
+                self.take_events()
+                progress((self.applied_index - first) / (last - first))
+        if self.coordination.queues.series:
+            adopt_new(self, self._changes.rows)  # an interrupted batch has not got to this
+        self.settled = self._revision
+        self.take_changes()
+        self.take_events()
+        progress(1.0)
+
+    def _segments(self, last: int) -> Iterator[list[Entry]]:
+        try:
+            yield from self._source.entries(self.applied_index, last)
+        except StorageError as error:
+            later = [file.revision for file in self._source.snapshots if file.index > self.applied_index]
+            more = f", and again from revision {later[0]} on" if later else ""
+            raise StorageError(
+                f"{error}. The archive can be read up to revision {self._revision}{more}"
+            ) from error.__cause__
+
+    def _apply_entry(self, entry: Entry) -> None:
+        if (stamp := stamp_of(entry.command)) is not None:
+            self.stamp, self.epoch = stamp, stamp.time - stamp.cluster_ms / 1000
+        self.apply(entry.index, entry.command)
+        self.term = entry.term
+
+
+def _without(source: Contents, base: SnapshotFile) -> str:
+    others = ", ".join(str(file.revision) for file in source.snapshots if file is not base)
+    if not others:
+        return "There is no other snapshot"
+    return f"Move it away, so that a replay starts from another revision: {others}"
+
+
+# -- states -----------------------------------------------------------------------------------------------------------
+
+
+def check_when(when: object) -> None:
+    """Raise `TypeError` or `ValueError` unless `when` is a revision, an aware `datetime`, or None."""
+    if isinstance(when, dt.datetime):
+        if when.utcoffset() is None:
+            raise ValueError(f"{when} has no time zone: use datetime.now(UTC), or astimezone() for the local one")
+    elif when is not None and (not isinstance(when, int) or isinstance(when, bool)):
+        raise TypeError(f"{brief(when)} is neither a revision nor a datetime")
+    elif when is not None and when < 0:
+        raise ValueError(f"{when} is not a revision: revisions begin at 0")
+
+
+def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no_progress) -> Replay:
+    """Return the state at a revision, at a time, or at the end. Raises `HistoryLost` or `StorageError`."""
+    if isinstance(when, int):
+        base = next((file for file in reversed(source.snapshots) if file.revision <= when), None)
+        if base is None:
+            _lost(source, codec, f"revision {when}")
+        replay = Replay(source, base, codec, when)
+        replay.run(source.reach(base.index), progress)
+        if replay.revision < when:
+            _lost(source, codec, f"revision {when}", replay)
+        return replay
+    what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
+    index = source.last_index if when is None else _index_at(source, when.timestamp())
+    base = next((file for file in reversed(source.snapshots) if index is not None and file.index <= index), None)
+    if index is None or base is None or source.reach(base.index) < index:
+        if when is not None and not any(file.time for file in source.segments):
+            what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
+        _lost(source, codec, what)
+    replay = Replay(source, base, codec)
+    replay.run(index, progress)
+    return replay
+
+
+def _index_at(source: Contents, seconds: float) -> int | None:
+    """Return the last index at a time (rule 3), or None if that is unknown."""
+    index, is_known = source.last_index, seconds >= time.time()
+    later = next((file for file in source.segments if file.time > seconds), None)
+    if later is not None:
+        doubtful: Stamp | None = None  # the writes of this second, which follow `index`, may be too late
+        for at, stamp in _stamps(source, later.first - 1):
+            if doubtful is not None and not (0 < stamp.previous <= seconds):
+                break
+            is_known = is_known or doubtful is not None or 0 < stamp.previous <= seconds or stamp.time <= seconds
+            doubtful, index = (stamp, at - 1) if stamp.until > seconds else (None, source.reach(at))
+            if max(stamp.time, stamp.unadjusted) > seconds:
+                break
+    if is_known:
+        return index
+    first = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
+    if any(first <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
+        return index
+    base = max((file.index for file in source.snapshots if 0 < file.time <= seconds - 1), default=None)
+    if base is None or not first - 1 <= base <= index:
+        return None
+    unchanged = not any(cmd.changes_state(each.command) for part in source.entries(base, index) for each in part)
+    return index if unchanged else None
+
+
+def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
+    for entries in source.entries(after, source.reach(after)):
+        yield from ((entry.index, stamp) for entry in entries if (stamp := stamp_of(entry.command)))
+
+
+def _lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> NoReturn:
+    """Raise `HistoryLost`, and say what the archive has instead. `ended` is a replay that has met a gap or the end."""
+    parts: dict[int, list[SnapshotFile]] = {}
+    for file in source.snapshots:
+        parts.setdefault(source.reach(file.index), []).append(file)
+    has, current = [], 0
+    for last, files in parts.items():
+        current = files[-1].revision
+        if ended is not None and ended.applied_index == last:
+            current = ended.revision
+        elif last > files[-1].index:
+            with suppress(StorageError):
+                replay = Replay(source, files[-1], codec)
+                replay.run(last, no_progress)
+                current = replay.revision
+        has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
+    text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
+    for last in parts:
+        text += "".join(f". {each}" for each in _gap_after(source, last))
+    text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
+    raise HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
+
+
+def _period(source: Contents, base: SnapshotFile, last: int) -> str:
+    """Describe the times that the log covers from a snapshot on."""
+    times = [file.time for file in source.segments if file.time and base.index < file.last <= last]
+    if not times:
+        return ""
+    first = base.time
+    if base is BEGINNING:
+        with suppress(StorageError):
+            first = next(_stamps(source, 0))[1].until
+    start, end = (dt.datetime.fromtimestamp(each, dt.UTC).isoformat(" ") for each in (first or times[0], max(times)))
+    return f" (from {start} to {end})"
+
+
+def _gap_after(source: Contents, index: int) -> Iterator[str]:
+    """Describe the gap after an index, if there is one."""
+    following = [first - 1 for first, _ in source.spans if first > index + 1]
+    following += [file.index for file in source.snapshots if file.index > index]
+    if following:
+        yield (
+            f"The log entries {index + 1} to {min(following)} were never archived, or the file {index + 1:012d}-*.log "
+            "is missing"
+        )
+
+
+# -- versions ---------------------------------------------------------------------------------------------------------
+
+
+class StoredVersion(NamedTuple):
+    """One change to a key. `time` is None if it is unknown, and `value` if the key was removed."""
+
+    revision: int
+    time: float | None
+    kind: Literal["set", "delete", "expire"]
+    value: bytes | None
+
+
+class KeyHistory:
+    """The changes to one key in an archive, oldest first."""
+
+    def __init__(self, source: Contents, key: Hashable, codec: Codec, progress: Progress = no_progress) -> None:
+        """`key` is a canonical key. Raises `HistoryLost` or `StorageError`."""
+        self.versions: list[StoredVersion] = []
+        self.gaps: list[str] = []
+        """Says where changes may be missing."""
+        self._key = key
+        self._item: Item | None = None
+        reached = -1
+        for base in source.snapshots:
+            if base.index > reached:
+                if reached >= 0:
+                    self.gaps += _gap_after(source, reached)
+                reached = self._follow(source, base, codec, progress)
+        if reached < source.last_index:
+            _lost(source, codec, "the latest changes")
+
+    def _follow(self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress) -> int:
+        """Add the changes from a snapshot up to the next gap. Returns the last index before that."""
+        self._replay = replay = Replay(source, base, codec)
+        self.is_fully_labelled = replay.is_fully_labelled
+        item, last = replay.items.get(self._key), source.reach(base.index)
+        if item is not None and item != self._item:
+            self.versions.append(StoredVersion(item.revision, None, "set", item.value))
+        elif item is None and self._item is not None:
+            self.versions.append(StoredVersion(replay.revision, None, "delete", None))
+        self._item = item
+        replay.run(last, progress, self._note_entry)
+        return last
+
+    def _note_entry(self) -> None:
+        """Add the changes that the last entry has made. A key keeps its position for as long as it exists."""
+        replay, key = self._replay, self._key
+        before, self._item = self._item, replay.items.get(key)
+        position = None if before is None else before.position
+        seconds = None if replay.stamp is None else replay.stamp.time
+        for part in replay.take_events():
+            for change in part:
+                if change.position == position or (change.previous is None and canonical_key(change.key) == key):
+                    position = change.position
+                    if self.versions and self.versions[-1].revision == change.revision:
+                        self.versions.pop()  # a transaction has written the key twice
+                    kind = "delete" if change.kind == "clear" else change.kind
+                    self.versions.append(StoredVersion(change.revision, seconds, kind, change.value))

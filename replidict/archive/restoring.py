@@ -1,0 +1,45 @@
+"""Creates the directory of a new node from an archive, a node's directory or a backup."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from functools import partial
+from itertools import islice
+from pathlib import Path
+
+from replidict.archive.replay import Progress, Replay, When, check_when, no_progress, reading, state_at
+from replidict.archive.sources import backup_at
+from replidict.machine.codec import Codec
+from replidict.storage import schema, snapshot
+
+ROWS_AT_ONCE = 10_000
+
+
+def restore(
+    location: str | os.PathLike[str],
+    path: Path,
+    address: str,
+    when: When,
+    codec: Codec,
+    progress: Progress = no_progress,
+) -> int:
+    """Create a node at `path` with the state that an archive had at a revision or time, as `snapshot.restore` does for
+    a backup. Returns that revision. Raises `HistoryLost` or `StorageError`."""
+    check_when(when)
+    if when is None and (backup := backup_at(location)):
+        return snapshot.restore(backup, path, address)
+    snapshot.refuse_a_node(path)
+    state = reading(location, partial(state_at, when=when, codec=codec, progress=lambda done: progress(done / 2)))
+    snapshot.found_node(path, address, partial(_write, state, lambda done: progress(0.5 + done / 2)))
+    return state.revision
+
+
+def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:
+    items, count = iter(state.items.values()), len(state.items)
+    for start in range(0, count, ROWS_AT_ONCE):
+        rows = [(item.position, item.key, item.value, item.revision) for item in islice(items, ROWS_AT_ONCE)]
+        schema.put(db, *schema.PUT_STATE, [(*row, schema.state_crc(*row)) for row in rows])
+        progress((start + len(rows)) / count)
+    schema.put_system_rows(db, state.system_rows)
+    return schema.Applied(state.applied_index, state.term, state.revision, state.next_position, count)

@@ -1,0 +1,241 @@
+"""`Contents`: what an archive contains at one moment, be it a folder, a node's directory or a single backup."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from typing_extensions import override
+
+from replidict.archive.files import Files, SegmentFile, SnapshotFile, latest_time, listing, read_segment
+from replidict.archive.node_files import (
+    COMMITTED,
+    HISTORY,
+    UNREADABLE,
+    CommitMark,
+    automatic_snapshots,
+    node_ids,
+    snapshots_of,
+)
+from replidict.archive.parts import latest_part
+from replidict.archive.places import ArchivePlace, Folder
+from replidict.archive.urls import place_at
+from replidict.errors import StorageError
+from replidict.machine import commands as cmd
+from replidict.machine.state_machine import LoadedState
+from replidict.protocol.peer_messages import Entry
+from replidict.runtime.paths import FILE_NAME
+from replidict.storage import schema, snapshot
+from replidict.storage.database import check_format
+from replidict.storage.directory import FAILURES, check_sqlite
+from replidict.storage.log import log_rows
+from replidict.storage.offline import readable
+from replidict.storage.state_table import load_state
+
+BEGINNING = SnapshotFile("", 0, 0, 0)
+"""Stands for the empty state before the first log entry."""
+
+
+class Loaded(NamedTuple):
+    """The state in a snapshot, and the term of its last entry."""
+
+    state: LoadedState
+    term: int
+
+
+def open_source(location: str | os.PathLike[str]) -> Contents:
+    """Find out what an archive contains now. Raises `StorageError` if there is none, or it can't be read."""
+    check_sqlite()
+    place = place_at(location)
+    try:
+        if isinstance(place, Folder):
+            path = place.path
+            if path.is_file():
+                return _of_backup(path)
+            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir():
+                return _NodeContents(path)
+            if not path.exists():
+                raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
+        return Contents(latest_part(place))
+    except OSError as error:
+        raise StorageError(f"{place}: can't be read: {error}") from error
+
+
+def backup_at(location: str | os.PathLike[str]) -> Path | None:
+    """Return the path of the backup that a location names, or None if it isn't a file on this machine."""
+    place = place_at(location)
+    return place.path if isinstance(place, Folder) and os.path.isfile(place.path) else None
+
+
+def _of_backup(path: Path) -> Contents:
+    found = snapshot.describe(path)
+    taken = (
+        path.stat().st_mtime if found.origin is None else dt.datetime.fromisoformat(found.origin.taken_at).timestamp()
+    )
+    source = Contents(
+        Folder(path.parent), Files([SnapshotFile(path.name, found.index, found.revision, int(taken))], [])
+    )
+    source.name = str(path)
+    return source
+
+
+class Contents:
+    """The files of an archive. Reading one raises `StorageError`, which is caused by a `FileNotFoundError` if the file
+    has been deleted since."""
+
+    def __init__(self, place: ArchivePlace, files: Files | None = None) -> None:
+        """Raises `OSError` if the files can't be listed, and `StorageError` if there are none."""
+        self.place, self.name = place, str(place)
+        snapshots, self.segments = listing(place.names()) if files is None else files
+        if not snapshots and not self.segments:
+            raise StorageError(f"{place} is no archive: it has neither a snapshot nor a segment of the log")
+        self.unreadable = [file for file in snapshots if file.index == UNREADABLE]
+        self.spans = _spans(self.segments)
+        """The first and last index of each part of the log that has no gap."""
+        beginning = [BEGINNING] if self.spans and self.spans[0][0] == 1 else []
+        self.snapshots = beginning + [file for file in snapshots if file.index != UNREADABLE]
+        """The states from which a replay can start, oldest first."""
+        self.last_index = max([0, *(file.index for file in snapshots), *(last for _, last in self.spans)])
+
+    def reach(self, index: int) -> int:
+        """Return the last index to which the log leads from this one, without a gap."""
+        return next((last for first, last in self.spans if first <= index + 1 <= last), index)
+
+    def entries(self, after: int, last: int) -> Iterator[list[Entry]]:
+        """Yield the entries up to `last`, which must not be beyond `reach(after)`, one segment at a time."""
+        segments, at = self.segments, 0
+        while after < last:
+            best = segments[at]
+            while at < len(segments) and segments[at].first <= after + 1:
+                best, at = max(best, segments[at], key=lambda file: file.last), at + 1
+            yield self.read(best)[after + 1 - best.first : last + 1 - best.first]
+            after = best.last
+
+    def read(self, file: SegmentFile) -> list[Entry]:
+        """Return the entries of a segment."""
+        return read_segment(self.place, file)
+
+    def load(self, file: SnapshotFile) -> Loaded:
+        """Return the state in a snapshot."""
+        if file is BEGINNING:
+            return Loaded(LoadedState([], [], index=0, revision=0, next_position=1), 0)
+        where = f"{self.place}/{file.name}"
+        try:
+            with self.place.local(file.name) as path:
+                try:
+                    found, state = snapshot.load(path)
+                except StorageError as error:
+                    raise StorageError(str(error).replace(str(path), where, 1)) from error.__cause__
+        except OSError as error:
+            raise StorageError(f"{where}: can't be read: {error}") from error
+        if (found.index, found.revision) != (file.index, file.revision):
+            raise StorageError(f"{where}: damaged: it has revision {found.revision}, at log entry {found.index}")
+        return Loaded(state, found.term)
+
+
+def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
+    spans: list[tuple[int, int]] = []
+    for file in segments:
+        if spans and file.first <= spans[-1][1] + 1:
+            spans[-1] = spans[-1][0], max(spans[-1][1], file.last)
+        else:
+            spans.append((file.first, file.last))
+    return spans
+
+
+class _NodeContents(Contents):
+    """A node's directory, whether or not the node runs. The committed end of its Raft log counts as a segment. If no
+    snapshot leads there, its state table counts as one.
+
+    The database is read only through SQLite: closing any other descriptor of it would release the locks of a node in
+    this process.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._tail = path, list[Entry]()
+        self._table: Loaded | None = None
+        file = path / FILE_NAME
+        if not file.exists():  # the history may be all that is left
+            newest = max((path / HISTORY).iterdir(), key=lambda each: each.stat().st_mtime, default=path / HISTORY)
+            alone = len([*(path / HISTORY).iterdir()]) == 1
+            snapshots = [each for each, node_id in automatic_snapshots(path) if alone or node_id == newest.name]
+            super().__init__(Folder(path), Files(snapshots, self._segments(newest.name)))
+            return
+        try:
+            with ExitStack() as ends:
+                db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
+                files = self._read(db)
+        except (KeyError, schema.Damage, *FAILURES) as error:
+            raise StorageError(
+                f"{file}: can't be read: {error}. To use the history without its newest changes, make a copy of the "
+                "directory that lacks this file"
+            ) from error
+        super().__init__(Folder(path), files)
+
+    def _segments(self, node_id: str) -> list[SegmentFile]:
+        prefix = f"{HISTORY}/{node_id}"
+        return listing(f"{prefix}/{name}" for name in Folder(self._path / prefix).names()).segments
+
+    def _read(self, db: sqlite3.Connection) -> Files:
+        check_format(schema.format_of(db), self._path / FILE_NAME)
+        metadata = schema.read_metadata(schema.metadata_rows(db))
+        ids = node_ids(metadata["identity"], metadata.get("recovered"))
+        marked = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
+        # Read the mark before the log, and list the segments after it, so that the log has what either leaves out.
+        db.execute("BEGIN")
+        metadata = schema.read_metadata(schema.metadata_rows(db))
+        start, applied, committed = (
+            metadata["log_start"].index,
+            metadata["applied"],
+            self._committed(db, metadata, marked),
+        )
+        (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
+        segments = [each for each in self._segments(ids[-1]) if each.first <= end]
+        snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
+        after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
+        rows = log_rows(db, schema.format_of(db), after + 1, committed)
+        self._tail = [Entry(*row[:3]) for row in schema.checked(rows, schema.log_crc, "log entry {}")]
+        if len(self._tail) < committed - after:
+            raise schema.Damage(f"some of the log entries {after + 1} to {committed} are missing")
+        if self._tail:
+            segments = [*segments, SegmentFile(FILE_NAME, after + 1, committed, latest_time(self._tail))]
+            segments.sort(key=lambda each: each[1:])
+        joined = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
+        if not (joined == 0 and segments) and not any(each.index >= joined for each in snapshots):
+            self._table = Loaded(load_state(db, applied), applied.term)
+            snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
+        return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
+
+    def _committed(self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int]) -> int:
+        """Return the index of the last entry that is known to be committed."""
+        last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
+        members: schema.Members = metadata["members"]
+        if len(members.voters) == 1 and not members.learners and not members.excludes(metadata["identity"]):
+            changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
+            if db.execute(changes, (members.index, *cmd.CONFIGURATIONS)).fetchone() is None:
+                known = last  # the only member commits whatever it has stored
+        if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", marked).fetchone():
+            known = max(known, marked[0])
+        return int(max(min(known, last), metadata["applied"].index))
+
+    def _last_written(self) -> int:
+        files = (self._path / FILE_NAME, self._path / f"{FILE_NAME}-wal")
+        return int(max(each.stat().st_mtime for each in files if each.exists()))
+
+    @override
+    def read(self, file: SegmentFile) -> list[Entry]:
+        return self._tail if file.name == FILE_NAME else super().read(file)
+
+    @override
+    def load(self, file: SnapshotFile) -> Loaded:
+        if file.name != FILE_NAME:
+            return super().load(file)
+        table, self._table = self._table, None  # a replay changes the state, so it can be used only once
+        if table is None:
+            raise StorageError(f"{self._path / FILE_NAME} has been read already")
+        return table

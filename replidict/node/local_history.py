@@ -1,0 +1,272 @@
+"""The local history: a node copies its applied log entries to segments, so that its directory is an archive.
+
+Rules:
+
+1. The Raft log keeps an entry until a synced segment has it. So a crash leaves no gap, and closing has nothing to do.
+2. Segments are written by a background thread, thousands of entries at a time. No write ever waits for it.
+3. There is a gap if the node installs a snapshot, or if a segment can't be written in time. The node then takes a
+   snapshot, from which the history continues. When it is opened, it does so before it accepts a write.
+4. The segments take at most `LIMIT` bytes. The node takes a snapshot after half of that, so that it can drop the
+   older half. Segments that no snapshot leads to are deleted.
+5. The history gives way: it leaves `MARGIN` bytes of the disk free, and its files are deleted before the node refuses
+   a value. Failing to write it never stops the node.
+"""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+
+from replidict.archive.files import SegmentFile, encode_segment, listing, read_segment
+from replidict.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
+from replidict.archive.places import UNFINISHED, Folder, make_folder
+from replidict.errors import ReplidictError, StorageError
+from replidict.node.backups import Automatic
+from replidict.node.raft_node import RaftNode
+from replidict.options import Options
+from replidict.protocol.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import OWN_THREADS, Workers
+from replidict.storage.directory import describe_error, remove
+from replidict.storage.log import ROWS_AT_ONCE
+
+logger = Logger(__name__)
+
+LIMIT = 256 * 1024 * 1024
+"""How many bytes the segments may take."""
+
+MARGIN = 32 * 1024 * 1024
+"""How many bytes of the disk the history leaves free."""
+
+SEGMENT_ENTRIES, SEGMENT_BYTES = 4096, 1024 * 1024
+"""A segment is due when this many entries, or this many bytes, are only in the Raft log."""
+
+MOST_BYTES = 4 * 1024 * 1024
+"""About the size of the largest segment. The GIL is held while it is encoded."""
+
+_KEEPER = "history"
+
+
+class LocalHistory:
+    """The history in a node's directory. With `snapshot_retain=0`, there is none, and only `entries_after` and
+    `keep_after` do anything."""
+
+    def __init__(self, node: RaftNode, directory: Path, automatic: Automatic, options: Options) -> None:
+        """Call this before the node applies or deletes any entry, and `begin` before its thread starts."""
+        self._node, self._store, self._automatic, self._directory = node, node.store, automatic, directory
+        self._is_on = options.snapshot_retain > 0
+        self._due_entries = min(options.log_retain // 2 + 1, SEGMENT_ENTRIES)
+        self._folder = Folder(directory / HISTORY / node_ids(self._store.identity, self._store.recovered)[-1])
+        self._segments: deque[tuple[SegmentFile, int]] = deque()  # each with its size; any thread may drop the oldest
+        self._writer = Workers(f"{OWN_THREADS}history", 1)
+        self._mark: CommitMark | None = None
+        self._written = 0  # the index up to which the history no longer needs the Raft log
+        self._has_failed = False
+        if not self._is_on:
+            shutil.rmtree(directory / HISTORY, ignore_errors=True)
+            return
+        try:
+            self._load()
+        except OSError as error:
+            self._complain(error)
+        self._store.kept_after[_KEEPER] = self._written
+        self._store.give_way = self._give_way
+        automatic.on_pruned = self._drop_before_snapshots
+
+    def _load(self) -> None:
+        store, folder = self._store, self._folder
+        make_folder(folder.path)
+        names = folder.names()
+        for name in names:
+            if name.endswith(UNFINISHED):
+                folder.remove(name)
+        for file in listing(names).segments:
+            if file.last > store.log.last_index:  # a power cut has shortened a log that was not synced
+                folder.remove(file.name)
+            else:
+                self._segments.append((file, (folder.path / file.name).stat().st_size))
+                self._written = max(self._written, file.last)
+        self._mark = CommitMark(folder.path / COMMITTED)
+        self._node.engine.before_applying = self._mark.note
+        if store.recovered is not None and store.recovered.last_index == store.log.last_index:
+            # The node is about to delete its log, and to skip revisions. Leaving out the last entry makes that a gap.
+            self._write_now(store.log.last_index - 1)
+
+    def begin(self) -> None:
+        """Do what is due at once, because the program may end before a background thread gets to it."""
+        if not self._is_on:
+            return
+        if self._is_due():
+            self._write_now(self._node.engine.state.last_applied)
+        self._advance(max(self._written, self._store.log.start.index))
+        if self._lacks_snapshot():
+            self._automatic.take_before_start()
+        self._store.on_compact = self._write_if_due
+        self._node.after_snapshot = self._continue_after_snapshot
+
+    def stop(self) -> None:
+        """Stop writing. Called by the node's thread, or in a forked child."""
+        self._writer.close()
+        self._node.engine.before_applying = None
+        if self._mark is not None:
+            self._mark.close()
+
+    def join(self, timeout: float) -> None:
+        """Wait until no segment is being written, for at most `timeout` seconds."""
+        self._writer.join(timeout)
+
+    # -- for the uploader ---------------------------------------------------------------------------------------------
+
+    def entries_after(self, index: int) -> list[Entry] | None:
+        """Return the next applied entries after `index`, a few MiB at most. Returns None if this node no longer has
+        them. Raises `ReplidictError` if the node has stopped."""
+        found = self._node.call_and_wait(partial(self._from_log, index))
+        if found is None:
+            for file, _ in self._segments.copy():
+                if file.first <= index + 1 <= file.last:
+                    with suppress(StorageError):  # it has just been deleted, or is damaged
+                        return read_segment(self._folder, file)[index + 1 - file.first :]
+        return found
+
+    def keep_after(self, name: str, index: int | None) -> None:
+        """Have the Raft log keep the entries after `index` for the task `name`, as far as there is room, unless the
+        history keeps them anyway. None ends that. Raises `ReplidictError` if the node has stopped."""
+        kept = self._store.kept_after
+        if not self._is_on:
+            self._node.call(partial(kept.pop, name, None) if index is None else partial(kept.update, {name: index}))
+
+    # -- in the node's thread -----------------------------------------------------------------------------------------
+
+    def _from_log(self, index: int, last: int | None = None) -> list[Entry] | None:
+        log = self._store.log
+        if index < log.start.index:
+            return None
+        return log.entries_from(index + 1, MOST_BYTES, self._node.engine.state.last_applied if last is None else last)
+
+    def _is_due(self) -> bool:
+        log, written = self._store.log, max(self._written, self._store.log.start.index)
+        behind = self._node.engine.state.last_applied - written
+        return behind >= self._due_entries or (behind > 0 and log.bytes_after(written) >= SEGMENT_BYTES)
+
+    def _write_if_due(self) -> None:
+        if self._is_due():
+            self._writer.put("write", self._write_due)
+
+    def _continue_after_snapshot(self) -> None:
+        self._automatic.ask(self._lacks_snapshot)
+
+    def _give_way(self, lacking: int) -> bool:
+        """Delete files because the node has `lacking` bytes too few, or is about to if that is negative. Returns
+        whether anything was deleted."""
+        freed = self._drop(lacking + MARGIN // 2)
+        if freed:
+            self._complain(OSError(errno.ENOSPC, "the disk is nearly full"))
+        return (freed < lacking and self._automatic.drop_extras()) or freed > 0
+
+    def _write_now(self, last: int) -> None:
+        """Write the entries up to `last` in the calling thread. The node's thread must not be running."""
+        while (after := max(self._written, self._store.log.start.index)) < last:
+            self._write(_gathered(partial(self._from_log, last=last), after))
+
+    # -- in the background ---------------------------------------------------------------------------------------------
+
+    def _write_due(self) -> None:
+        node = self._node
+
+        def next_entries(after: int) -> list[Entry] | None:
+            return node.call_and_wait(partial(self._from_log, after))
+
+        def next_start() -> int | None:
+            if node.read_only is not None:
+                return None
+            if self._is_due():
+                return max(self._written, self._store.log.start.index)
+            if self._store.is_held_back:
+                self._store.compact()
+            return None
+
+        with suppress(ReplidictError, MemoryError):  # the node reports such trouble itself, or asks again
+            while (after := node.call_and_wait(next_start)) is not None:
+                if entries := _gathered(next_entries, after):
+                    self._write(entries)
+                if self._segments and self._lacks_snapshot():
+                    self._automatic.ask(self._lacks_snapshot)
+
+    def _write(self, entries: list[Entry]) -> None:
+        """Write a segment or, if that fails, leave a gap."""
+        try:
+            name, content = encode_segment(entries)
+            if self._drop(sum(size for _, size in self._segments.copy()) + len(content) - LIMIT):
+                self._drop_before_snapshots()
+            lacking = MARGIN + len(content) - shutil.disk_usage(self._directory).free
+            if self._drop(lacking) < lacking:
+                raise OSError(errno.ENOSPC, "the disk is nearly full")
+            self._folder.write(name, content)
+            self._segments.append((listing([name]).segments[0], len(content)))
+            self._has_failed = self._has_failed and lacking > -MARGIN
+        except (OSError, MemoryError) as error:
+            self._complain(error)
+        self._advance(entries[-1].index)
+
+    def _advance(self, index: int) -> None:
+        self._written = self._store.kept_after[_KEEPER] = index
+
+    def _complain(self, error: BaseException) -> None:
+        if not self._has_failed:
+            self._has_failed = True
+            logger.warning(
+                "%s: can't keep the history of changes: %s. The node keeps running, but it may not be possible to undo "
+                "a mistake",
+                self._folder.path.parent, describe_error(error),
+            )  # fmt: skip
+
+    # -- in any thread -------------------------------------------------------------------------------------------------
+
+    def _lacks_snapshot(self) -> bool:
+        """Whether no snapshot leads to the end of the history (rule 3), or only by way of too many bytes (rule 4)."""
+        newest = max(self._automatic.indexes, default=0)
+        reached, size = self._store.log.start.index, 0
+        for file, file_size in reversed(self._segments.copy()):
+            if file.last > newest:
+                size += file_size
+            if file.last >= reached:
+                reached = min(reached, file.first - 1)
+        return reached > newest or size >= LIMIT // 2
+
+    def _drop(self, wanted: int) -> int:
+        """Delete the oldest segments until `wanted` bytes are freed. Returns how many bytes were freed."""
+        freed = 0
+        with suppress(IndexError):
+            while freed < wanted:
+                file, size = self._segments.popleft()
+                remove(self._folder.path / file.name)
+                freed += size
+        return freed
+
+    def _drop_before_snapshots(self) -> None:
+        """Delete the segments before the first snapshot that they continue, and the histories of earlier nodes."""
+        if segments := self._segments.copy():
+            start = min((index for index in self._automatic.indexes if index >= segments[0][0].first - 1), default=0)
+            self._drop(sum(size for file, size in segments if file.last <= start))
+        with suppress(OSError):
+            for other in self._folder.path.parent.iterdir():
+                if other != self._folder.path:
+                    shutil.rmtree(other, ignore_errors=True)
+
+
+def _gathered(next_entries: Callable[[int], list[Entry] | None], after: int) -> list[Entry]:
+    """Return the entries for one segment. The Raft log gives only a few at a time if they are not in memory."""
+    entries: list[Entry] = []
+    size = 0
+    while len(entries) < SEGMENT_ENTRIES and size < SEGMENT_BYTES and (more := next_entries(after + len(entries))):
+        entries += more
+        size += sum(map(len, map(attrgetter("command"), more)))
+        if len(more) != ROWS_AT_ONCE:
+            break
+    return entries

@@ -1,0 +1,108 @@
+"""`revert` and `restore` bring back an earlier state."""
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from replidict import Archive, HistoryLost, ReplicatedDict, Reverted, StorageError
+from replidict.api.archive import reverting
+from replidict.api.internals import core_of
+from tests.support.clusters import EACH_COPY, QUICK, alone, standing_still
+
+
+@pytest.fixture
+def now(tmp_path):
+    """Returns the latest state."""
+    return Archive(tmp_path / "d").at
+
+
+@pytest.mark.parametrize("kind", EACH_COPY)
+def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
+    """A dry run only counts. Keys with a lease, then or now, are left alone. Reverting again changes nothing."""
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=60.0) as d, d.lease(600) as lease:
+        users = d.sub("users/")
+        users.update(same=0, gone=1, changed=2, taken=3)
+        users.set("was leased", 4, lease=lease)
+        past = now()
+        users.delete_many(["gone", "was leased"])
+        users.update(changed=20, new=5)
+        users.set_many({"taken": 30, "leased": 6}, lease=lease)
+        d["other"], revision = 7, d.revision + 1
+        assert users.revert(past, dry_run=True) == Reverted(1, 1, 1) and d.revision == revision
+        assert users.revert(past) == Reverted(added=1, changed=1, deleted=1)
+        assert dict(users) == {"same": 0, "gone": 1, "changed": 2, "taken": 30, "leased": 6} and d["other"] == 7
+        assert asyncio.run(d.aio.revert(past)) == (0, 0, 1) and "other" not in d
+
+
+def test_keys_get_their_deadlines_back(d, now, monkeypatch):
+    """A key that would have expired stays away. A ttl that was changed after the last revision counts."""
+    d.set("short", 1, ttl=600)
+    d.set("long", 2, ttl=3600)
+    d.set("permanent", 3, ttl=600)
+    d["got a ttl"] = 4
+    d.expire("permanent", None)
+    before = d.revision
+    d.delete_many(["short", "long", "permanent"])
+    d.expire("got a ttl", 600)
+    past, real = now(before), time.time
+    with monkeypatch.context() as patch:
+        patch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: real() + 1000))
+        assert d.revert(past) == (2, 1, 0)
+    assert "short" not in d and 2000 < d.ttl("long") <= 2601 and d.ttl("permanent") is d.ttl("got a ttl") is None
+
+
+def test_jobs_and_streams_come_back(d, now):
+    """Jobs keep their priority, delay and state, even if the queue was destroyed."""
+    jobs, events = d.queue("jobs/"), d.stream("events/")
+    jobs.put("fails")
+    jobs.get().fail("broken")
+    jobs.put("second", priority=2)
+    jobs.put("first", priority=1, unique="name")
+    jobs.put("delayed", delay=600)
+    events.append("one")
+    past, counts = now(), jobs.counts()
+    jobs.destroy()
+    d.clear()
+    assert d.revert(past) == (5, 0, 0)
+    assert jobs.counts() == counts and jobs.put("again", unique="name") == 3 and jobs.get().value == "first"
+    assert events.append("two") == 2 and [entry.value for entry in events.read()] == ["one", "two"]
+
+
+def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
+    """Other keys that are written meanwhile are reverted."""
+    d.update(leased=1, written=1)
+    plan = reverting(core_of(d), now())
+    d.clear()
+    core_of(d).run(plan.compare, 60)
+    with d.lease(600) as lease:
+        d.set("leased", 2, lease=lease)
+        d["written"] = 2
+        core_of(d).run(plan.write, 60, lambda done: None)
+        assert dict(d) == {"leased": 2, "written": 1}
+
+
+def test_only_an_earlier_state_is_accepted(d):
+    """A plain mapping has neither deadlines nor jobs."""
+    with pytest.raises(TypeError, match=r"Archive\.at"):
+        d.revert({})
+
+
+def test_restoring_a_revision(d, tmp_path):
+    """The new cluster has the keys, deadlines and jobs of that revision, even if that is within a log entry."""
+    d.set("expires", 1, ttl=600)
+    d.queue("jobs/").put("job", priority=3)
+    with standing_still(d):
+        futures = [d.submit("k", number) for number in range(3)]
+    revision = futures[1].result()
+    d.clear()
+    with pytest.raises(HistoryLost):
+        ReplicatedDict.restore(tmp_path / "d", tmp_path / "new", at=revision + 100)
+    assert not (tmp_path / "new").exists()
+    ReplicatedDict.restore(tmp_path / "d", tmp_path / "new", at=revision)
+    with pytest.raises(StorageError, match="holds a node"):
+        ReplicatedDict.restore(tmp_path / "d", tmp_path / "new")
+    with ReplicatedDict(tmp_path / "new", options=QUICK) as new:
+        assert new.versioned("k") == (1, revision) and new.revision > d.revision
+        assert new.ttl("expires") > 500 and [job.priority for job in new.queue("jobs/").scan()] == [3]

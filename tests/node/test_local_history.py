@@ -1,0 +1,193 @@
+"""A node keeps its history without set-up, within its limits, and never at the cost of its own work."""
+
+import logging
+import shutil
+import subprocess
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from replidict import Archive, DiskFull, HistoryLost, Options, ReplicatedDict
+from replidict.node import local_history
+from replidict.runtime.operating_system import user_id
+from replidict.storage.offline import survivors
+from replidict.testing import Cluster
+from replidict.testing.cluster import QUICK as CLUSTER
+from tests.support.clusters import QUICK, standing_still, wait_until
+from tests.support.internals import runner_of
+from tests.support.storage import small_disk
+
+
+@pytest.fixture(autouse=True)
+def small_segments(monkeypatch):
+    monkeypatch.setattr(local_history, "SEGMENT_ENTRIES", 8)
+    monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", 8)
+
+
+def size_of(path):
+    total = 0
+    for file in path.glob("history/*/*.log"):
+        with suppress(FileNotFoundError):
+            total += file.stat().st_size
+    return total
+
+
+def count_to(d, last, value=b""):
+    for number in range(d.get("n", 0) + 1, last + 1):
+        d.update(n=number, value=value)
+
+
+def has(path, revision):
+    try:
+        return Archive(path).at(revision)["n"] == revision
+    except HistoryLost:
+        return False
+
+
+def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
+    """The Raft log keeps what no segment has yet, and the next start writes it."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d, monkeypatch.context() as patch:
+        patch.setattr(runner_of(d).history, "_write_due", lambda: None)
+        count_to(d, 50)
+        with standing_still(d):
+            subprocess.run(["cp", "-r", tmp_path / "d", tmp_path / "crashed"], check=True)
+    with ReplicatedDict(tmp_path / "crashed", options=QUICK) as d:
+        assert size_of(tmp_path / "crashed")
+        count_to(d, 100)
+        wait_until(lambda: d.status().log_entries < 20, "the Raft log is short again")
+    assert [each.value for each in Archive(tmp_path / "crashed").history("n")] == list(range(1, 101))
+
+
+def test_the_history_is_limited(tmp_path, monkeypatch):
+    """The node takes a snapshot at half of the limit, and drops the oldest part."""
+    monkeypatch.setattr(local_history, "LIMIT", 200_000)
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        for last in range(10, 410, 10):
+            count_to(d, last, bytes(1000))
+            wait_until(lambda: not runner_of(d).history._lacks_snapshot(), "a snapshot is taken")
+            assert size_of(tmp_path) <= 200_000
+    assert not has(tmp_path, 1) and has(tmp_path, 400) and list(tmp_path.glob("snapshots/*"))
+
+
+def test_the_history_goes_with_the_oldest_snapshot(tmp_path):
+    """Until a snapshot is deleted, it reaches back to the beginning."""
+    with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=2)) as d:
+        for last in (30, 60, 90):
+            assert last == 30 or has(tmp_path, 1)
+            count_to(d, last)
+            runner_of(d)._automatic._take()
+    assert [has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
+
+
+def test_a_snapshot_closes_the_gap_of_a_member_that_was_behind():
+    """The member has no record of what it has missed, and says so."""
+    with Cluster(3, options=replace(CLUSTER, log_retain=4, snapshot_retain=3)) as nodes:
+        behind = (nodes.leader() + 1) % 3
+        path = runner_of(nodes[behind]).path
+        nodes.kill(behind)
+        count_to(nodes[nodes.leader()], 50)
+        wait_until(lambda: all(d.status().log_entries < 25 for d in nodes), "the logs are short")
+        nodes.restart(behind)
+        wait_until(lambda: bool(list(path.glob("snapshots/*.db"))), "the member takes a snapshot")
+        count_to(nodes[behind], 80)
+        assert [has(path, each) for each in (10, 50, 65, 80)] == [False, True, True, True]
+
+
+@pytest.mark.parametrize("how", ["restore", "recover"])
+def test_the_history_of_a_new_cluster_begins_at_once(tmp_path, how):
+    """A mistake can be undone even if it is the first write, and the program ends right after it."""
+    with ReplicatedDict(tmp_path / "old", options=QUICK) as d:
+        count_to(d, 5)
+    path = tmp_path / ("new" if how == "restore" else "old")
+    if how == "restore":
+        ReplicatedDict.restore(tmp_path / "old", path)
+    else:
+        with survivors(path, []) as disks:
+            disks.recover()
+    with ReplicatedDict(path, options=QUICK) as d:
+        before = d.revision
+        d.clear()
+    assert before > 5 and Archive(path).at(before)["n"] == 5 and not Archive(path).at()
+    assert has(path, 3) == (how == "recover")
+
+
+def test_another_node_does_not_continue_the_history(tmp_path):
+    """Somebody has deleted the database, but left the rest of the directory."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        count_to(d, 30, b"old")
+        runner_of(d)._automatic._take()
+    (tmp_path / "replidict.db").unlink()
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        count_to(d, 40, b"new")
+    assert {Archive(tmp_path).at(each)["value"] for each in (5, 30, 40)} == {b"new"}
+
+
+def test_a_log_that_a_power_cut_has_shortened(tmp_path):
+    """Segments and snapshots of the lost entries are not mistaken for the entries that take their place."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        count_to(d, 3)
+    shutil.copy(tmp_path / "d" / "replidict.db", tmp_path / "synced")
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        count_to(d, 30, b"lost")
+        runner_of(d)._automatic._take()
+    shutil.copy(tmp_path / "synced", tmp_path / "d" / "replidict.db")
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        count_to(d, 40, b"new")
+    assert {Archive(tmp_path / "d").at(each)["value"] for each in (5, 30, 40)} == {b"new"}
+
+
+def test_it_can_be_turned_off(tmp_path):
+    """`snapshot_retain=0` deletes the history. The latest state can still be read."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        count_to(d, 30)
+    with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=0)) as d:
+        count_to(d, 60)
+        assert not (tmp_path / "history").exists() and not has(tmp_path, 5) and has(tmp_path, 60)
+
+
+def test_purging_deleted_values(tmp_path):
+    """A restored directory has no trace of them, as docs/security.md promises."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d["password"] = "hunter2"
+        count_to(d, 30)
+        d.pop("password")
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new")
+    ReplicatedDict(tmp_path / "new").close()
+
+    def has_it(name):
+        return any(b"hunter2" in file.read_bytes() for file in (tmp_path / name).rglob("*") if file.is_file())
+
+    assert has_it("d") and not has_it("new")
+
+
+@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
+    """By the time the node refuses a value, the history has no files. It begins again when there is room."""
+    monkeypatch.setattr(local_history, "MARGIN", 12 << 20)
+    monkeypatch.setattr(local_history, "LIMIT", 8 << 20)
+    monkeypatch.setattr("replidict.node.backups.POLL_INTERVAL", 0.05)
+    monkeypatch.setattr("replidict.node.backups.Automatic._due", lambda self: False)
+    path = tmp_path / "small" / "d"
+    with small_disk(tmp_path / "small", "96m"), ReplicatedDict(path, options=QUICK) as d:
+        (tmp_path / "small" / "filler").write_bytes(bytes(48 << 20))
+        count_to(d, 60, bytes(100_000))
+        wait_until(lambda: bool(size_of(path) and list(path.glob("snapshots/*.db"))), "there is a history")
+        with pytest.raises(DiskFull):
+            for number in range(1000):
+                d[number] = bytes(200_000)
+        assert number > 100 and not size_of(path) and not list(path.glob("snapshots/*.db"))
+        assert any(each.levelno == logging.WARNING and "history" in each.getMessage() for each in caplog.records)
+        (tmp_path / "small" / "filler").write_bytes(b"")
+        d.clear()
+
+        def can_undo():
+            with suppress(DiskFull):
+                d["n"] = d.revision + 1
+            return bool(list(path.glob("snapshots/*.db")))
+
+        wait_until(can_undo, "the history begins again")
+        d["n"] = revision = d.revision + 1
+        count_to(d, revision + 30)
+        assert has(path, revision)
