@@ -26,6 +26,7 @@ from replidict.archive.sources import BEGINNING, Contents, open_source
 from replidict.archive.stamps import Stamp, stamp_of
 from replidict.errors import HistoryLost, StorageError, brief
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import canonical_key
@@ -111,10 +112,10 @@ class Replay(StateMachine):
         return None if self._revision + len(operations) > self._limit else super()._put_all(operations)
 
     @override
-    def _perform(self, operation: cmd.Operation) -> cmd.Result:
+    def _perform(self, operation: cmd.Operation, checks: TokenGuard | None = None) -> cmd.Result:
         if self._revision == self._limit and type(operation) is cmd.FinishJob:
             raise _AtLimit  # it forgets the job before it raises the revision
-        return super()._perform(operation)
+        return super()._perform(operation, checks)
 
     def run(self, last: int, progress: Progress, after_entry: Callable[[], None] | None = None) -> None:
         """Apply the log up to the index `last`, or until the last revision is complete. Raises `StorageError`."""

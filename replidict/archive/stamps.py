@@ -24,6 +24,7 @@ SET_BACK = 0.5
 _FIELDS = struct.Struct("<dddq")
 _HEAD = bytes((0xC7, _FIELDS.size, 1))  # MessagePack's `ext 8`, with the type 1
 _SIZE = len(_HEAD) + _FIELDS.size
+_PLAIN = cmd.encode(cmd.Batch(0, 0, 0, []))[0]  # the first byte of the longest command that gets stamps
 _elements = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -74,6 +75,8 @@ class Stamper:
         """Return a command as it is to be appended in this term."""
         if not cmd.changes_state(command):
             return command
+        if command[0] > _PLAIN:  # its sender has added elements, which must not pass for a stamp
+            command = cmd.encode(cmd.decode(command))
         now = self._wall_clock()
         previous, self._last = self._last, now
         if previous <= now < self._second + 1 and term == self._term:

@@ -9,7 +9,7 @@ import pytest
 from replidict import Archive, HistoryLost, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
-from tests.support.clusters import EACH_COPY, QUICK, alone, standing_still
+from tests.support.clusters import QUICK, alone, standing_still
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def now(tmp_path):
     return Archive(tmp_path / "d").at
 
 
-@pytest.mark.parametrize("kind", EACH_COPY)
+@pytest.mark.parametrize("kind", ["own", "attached-part", "connected-none"])
 def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
     """A dry run only counts. Keys with a lease, then or now, are left alone. Reverting again changes nothing."""
     with alone(tmp_path / "d", kind, options=QUICK, timeout=60.0) as d, d.lease(600) as lease:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 from itertools import count
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 
 import replidict
 from replidict import AccessDenied, ReplicatedDict, aio
-from tests.support.clusters import STEADY, free_addresses
+from tests.support.clusters import QUICK, STEADY, free_addresses
 from tests.support.wire import SECRET
 
 WRITES, READS = "write", "read"
@@ -52,6 +53,13 @@ async def acquire(lock: Any) -> None:
     await done(lock.release())
 
 
+def past_with(key: str) -> replidict.Past:
+    with TemporaryDirectory() as folder:
+        with ReplicatedDict(folder, options=QUICK) as other:
+            other[key] = 2
+        return replidict.Archive(folder).at()
+
+
 def in_transaction(body: Any) -> Any:
     return lambda d, k: d.transact(body, k)
 
@@ -84,6 +92,7 @@ NAMING = {
     "ReplicatedDict.set_many": (WRITES, lambda d, k: d.set_many({k: 2}, ttl=600)),
     "ReplicatedDict.delete_many": (WRITES, lambda d, k: d.delete_many([k])),
     "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k).clear()),
+    "ReplicatedDict.revert": (WRITES, lambda d, k: d.sub(k + "/old").revert(past_with(k + "/old"))),
     "ReplicatedDict.lease": (WRITES, with_lease),
     "ReplicatedDict.register": (WRITES, lambda d, k: inside(d.register(k, 2), lambda entry: entry.update(3))),
     "ReplicatedDict.lock": (WRITES, lambda d, k: inside(d.lock(k), lambda held: d.set("own/x", 1, fence=held))),

@@ -6,7 +6,7 @@ import pytest
 from replidict import StorageError
 from replidict.archive.files import encode_segment, listing, read_segment, snapshot_name
 from replidict.archive.places import Folder
-from replidict.archive.stamps import Stamp, stamp_of, stamped
+from replidict.archive.stamps import Stamp, Stamper, stamp_of, stamped
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import Entry
 
@@ -52,3 +52,11 @@ def test_a_value_is_never_taken_for_a_stamp():
     """Not even if it ends with the bytes of one."""
     value = stamped(cmd.NO_OP, STAMP)
     assert stamp_of(cmd.encode(msgspec.structs.replace(BATCH, operations=[cmd.Put(b"key", value)]))) is None
+
+
+def test_only_the_leader_can_stamp():
+    """It stamps the first write of a second, and removes whatever a program has appended to any write."""
+    stamper = Stamper(lambda: 5, lambda: 7, lambda: STAMP.time)
+    forged = stamped(cmd.encode(BATCH), STAMP._replace(time=4e9))
+    assert [stamp_of(stamper(forged, 1)) for _ in range(2)] == [STAMP, None]
+    assert stamp_of(Stamper(lambda: 4, lambda: 7, lambda: STAMP.time)(forged, 1)) is None

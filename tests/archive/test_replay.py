@@ -194,6 +194,7 @@ def test_no_times_below_level_5(tmp_path):
 def path(tmp_path):
     """A closed node that has counted to 60, with a snapshot at 40."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        wait_until(lambda: d.status().max_dict_bytes is not None, "the node has nothing else to log")
         for number in range(1, 61):
             d["k"] = number
             if number == 40:
@@ -207,8 +208,8 @@ def path(tmp_path):
 def test_a_missing_segment_is_named(path):
     """The states before it, and those from the next snapshot on, can still be read."""
     (missing,) = listing([segments(path)[1].name]).segments
+    before = 60 - (sources.open_source(path).last_index - missing.first + 1)  # the later entries are all writes
     segments(path)[1].unlink()
-    before = missing.first - 4  # three entries change no key
     message = f"0 to {before} .* 40 to 60.* {missing.first:012d}-\\*.log is missing"
     with pytest.raises(HistoryLost, match=message) as lost:
         Archive(path).at(before + 1)
