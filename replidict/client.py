@@ -14,7 +14,15 @@ from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
 
 from replidict import errors
-from replidict.errors import ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, SecurityError
+from replidict.errors import (
+    AccessDenied,
+    ClosedError,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplidictError,
+    SecurityError,
+)
 from replidict.machine.codec import encode_key
 from replidict.options import MiB, Options
 from replidict.protocol import client_messages as msg
@@ -208,7 +216,10 @@ class Client:
         uses a connection of its own, so that it neither waits behind other answers nor disturbs them."""
         try:
             with Client(self.address, security=self._security, timeout=seconds, at=self._target) as client:
-                client.request(msg.GetRequest, encode_key(""), linearizable=True)
+                if self.has_token:  # it may be unable to read any key
+                    list(client.stream(msg.ListKeysRequest, "", None, 0, linearizable=True))
+                else:
+                    client.request(msg.GetRequest, encode_key(""), linearizable=True)
         except ReplidictError as error:
             return not isinstance(error, ReadTimeout | UnreachableError)
         return True
@@ -222,6 +233,11 @@ class Client:
                 opened.write(piece.data)
                 show(opened.tell() / piece.total_bytes)
         sync(file)
+
+    @property
+    def has_token(self) -> bool:
+        """Whether an access token limits what this client may do."""
+        return self._security.token is not None
 
     @property
     def lost(self) -> bool:
@@ -294,9 +310,12 @@ class Client:
                     self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
         reply = self._answers.popleft()
         if isinstance(reply, msg.FailedAnswer):
+            failure = unpack(reply.error, reply.text, reply.numbers)
             if not reply.id:  # the node is disconnecting this client, and has not accepted the request
-                self._give_up(request, reply.text, NotCommitted)
-            raise unpack(reply.error, reply.text, reply.numbers)
+                if not isinstance(failure, AccessDenied):
+                    self._give_up(request, reply.text, NotCommitted)
+                self._end(failure)
+            raise failure
         assert reply.id == request.id
         return reply
 
@@ -492,7 +511,7 @@ def follow(
             except _BetterNode as found:
                 why, following = f"{client.address} is cut off from its cluster, or far behind it", found.client
             except ReplidictError as error:
-                if not client.lost:
+                if not client.lost or isinstance(error, AccessDenied):
                     raise
                 nodes = list(dict.fromkeys([*candidates(), client.address, given]))
                 why, following = str(error), _reconnect(connect_to, nodes, client.timeout, error)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Literal, TypeVar
 
 from replidict.autopilot_state import MemberChange
 
@@ -308,3 +308,11 @@ class Member:
     zone: str | None = None
     """The `zone` that the member had when it last connected to this node. None if it has none, or if it has not
     connected since this node was opened."""
+
+
+Shown = TypeVar("Shown", Status, Member)
+
+
+def without_digest(shown: Shown) -> Shown:
+    """Return a status or a member for a token's holder. From two digests, it could work out a short value."""
+    return replace(shown, digest="")

@@ -36,6 +36,7 @@ from replidict.command.output import (
 )
 from replidict.errors import ReplidictError, printable
 from replidict.machine.codec import encode, encode_key
+from replidict.options import MiB
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.security import named_among
@@ -277,9 +278,9 @@ class Measured(NamedTuple):
 
 
 @click.command()
-@click.option("--seconds", type=Seconds(0.1, 600), default=3.0, show_default=True, help="Duration of each test.")
-@click.option("--connections", type=click.IntRange(1, 32), default=8, show_default=True, help="Concurrent connections.")
-@click.option("--size", type=click.IntRange(0, 1024 * 1024), default=100, show_default=True, help="Bytes per value.")
+@click.option("--seconds", type=Seconds(0.1, 600), default=3.0, show_default=True, metavar="S", help="For each test.")
+@click.option("--connections", type=click.IntRange(1, 32), default=8, show_default=True, metavar="N", help="At once.")
+@click.option("--size", type=click.IntRange(0, MiB), default=100, show_default=True, metavar="BYTES", help="Per value.")
 @as_json_option
 @reaching
 def bench(connect: Callable[[], Client], seconds: float, connections: int, size: int, as_json: bool) -> None:

@@ -142,6 +142,9 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
+            for batch in checked.batches() if client.has_token else ():
+                keys = [msg.EncodedEntry(entry.key, None) for entry in batch]
+                client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
             for data in map(msg.encode_entries, checked.batches(numbered=True)):
                 client.request(msg.CheckEntriesRequest, data)
             if checked.has_jobs:

@@ -22,6 +22,7 @@ from replidict.command.keys import delete, get, increment, keys, set_value, watc
 from replidict.command.lock import lock
 from replidict.command.options import PATH, Protection, bytes_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
+from replidict.command.tokens import token_commands
 from replidict.command.undo import history, restore, revert
 from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
@@ -211,9 +212,10 @@ def main(ctx: click.Context) -> None:
 
 _COMMANDS: Sequence[click.Command] = [
     serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, lock, locks, break_lock,
-    members, add, remove, transfer, backup, history, revert, restore, recover, inspect_node, bench,
+    members, add, remove, transfer, token_commands, backup, history, revert, restore, recover, inspect_node, bench,
 ]  # fmt: skip
-for _command in _COMMANDS:
+for _command in [*_COMMANDS, *token_commands.commands.values()]:
     assert _command.callback is not None
     _command.callback = errors_as_messages()(_command.callback)
+for _command in _COMMANDS:
     main.add_command(_command)

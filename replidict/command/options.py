@@ -12,9 +12,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import click
+from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.client import Client, first_current
@@ -24,6 +25,7 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
 from replidict.security import TLS, Secret, byte_order_mark_in, is_loopback, member_of, security_for, split_address
+from replidict.token_keys import PREFIX, parse_token
 
 
 class _Path(click.Path):
@@ -72,9 +74,10 @@ def hint_without_leader(client: Client, what: str) -> None:
 
 # -- security options -------------------------------------------------------------------------------------------------
 #
-# The options for a secret or certificates.
+# The options for a secret, certificates or an access token.
 #
-# The secret comes from a file or the environment, never from the command line, which all users of the machine can see.
+# Secrets and tokens come from a file or the environment, never from the command line, which all users of the machine
+# can see.
 
 
 class Protection(TypedDict):
@@ -84,6 +87,7 @@ class Protection(TypedDict):
     tls: TLS | None
     secret: Secret | None
     insecure: bool
+    token: NotRequired[str]
 
 
 def protected(command: Callable[..., None]) -> Callable[..., None]:
@@ -144,6 +148,44 @@ def _read_secret(file: Path) -> str | bytes:
         return given.strip()
 
 
+def _with_token(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--token-file` to a command that is `protected`. An option beats the environment. If the environment has both
+    a token and other credentials, the token is used, because it allows less."""
+
+    @click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
+    @functools.wraps(command)
+    def wrapped(token_file: Path | None, protection: Protection, **rest: Any) -> None:
+        source = click.get_current_context().get_parameter_source
+        if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
+            if (token := _token(token_file)) is not None:
+                protection = Protection(tls=None, secret=None, insecure=False, token=token)
+        elif source("token_file") is ParameterSource.COMMANDLINE:
+            raise click.UsageError("give only one of --token-file, --secret-file and --cert")
+        command(protection=protection, **rest)
+
+    return wrapped
+
+
+def _token(file: Path | None) -> str | None:
+    """Return the token from `file` or, if that is None, from the environment variable REPLIDICT_TOKEN."""
+    if file is None:
+        if not (text := os.environ.get("REPLIDICT_TOKEN")):
+            return None
+    else:
+        try:
+            text = file.read_text(encoding="utf-8-sig", errors="replace")
+        except OSError as error:
+            if PREFIX in str(file):  # don't repeat it
+                raise Failure("--token-file takes the name of a file, not the token itself", 7) from None
+            raise Failure(f"--token-file: can't read the token: {error}", 7) from error
+    try:
+        parse_token(text)
+    except ValueError:
+        where = file or "REPLIDICT_TOKEN"
+        raise Failure(f"{where} must contain one access token, as `replidict token create` prints it", 7) from None
+    return text
+
+
 def _tls(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str, ...]) -> TLS | None:
     if cert is None and key is None and ca is None and not names:
         return None
@@ -186,13 +228,13 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
     node = click.option(
         "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
-        help="Node to use, or a comma-separated list of nodes to try.",
+        help="Node, or a list with commas.",
     )  # fmt: skip
     timeout = click.option(
         "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
         help="Time limit for each reply.",
     )  # fmt: skip
-    return node(timeout(protected(command)))
+    return node(timeout(protected(_with_token(command))))
 
 
 def nodes_of(option: str) -> list[str]:

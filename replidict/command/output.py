@@ -17,6 +17,7 @@ from typing_extensions import Buffer, override
 
 from replidict.client import UnreachableError
 from replidict.errors import (
+    AccessDenied,
     DictFull,
     DiskFull,
     LockLost,
@@ -41,7 +42,7 @@ from replidict.machine.codec import to_json
 #     4    outcome unknown: the change may have taken effect, or may still do so; check before trying again
 #     5    a file is damaged or in use, or the disk or the dict is full
 #     6    no answer in time: the node can't be reached, or no majority confirmed a read
-#     7    refused: the secret or the certificates don't match, or are missing
+#     7    refused: the secret or the certificates don't match or are missing, or the token doesn't allow it
 #     8    not done, and never will be: the node was removed, or its cluster was recovered without it; don't start the
 #          node again
 #     76   a lock is no longer held
@@ -56,7 +57,8 @@ INTERRUPTED = 130
 
 _STATUS: list[tuple[type[ReplidictError], int]] = [
     (RemovedError, 8),  # must come before its base class NotCommitted, whose status means "try again"
-    (LockLost, LOST),  # so must this
+    (LockLost, LOST),  # so must the next three
+    (AccessDenied, 7),
     (DictFull, 5),
     (DiskFull, 5),
     (NotCommitted, 3),
@@ -77,6 +79,8 @@ CHANGING = {
     "add",
     "remove",
     "transfer",
+    "create",
+    "revoke",
     "backup",
     "restore",
     "revert",
@@ -133,6 +137,7 @@ _FLAGS = {
     "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
     "require_encryption=True": "--require-encryption",
     "max_dict_bytes=": "--max-dict-bytes",
+    "token=": "--token-file",
 }  # fmt: skip
 """Maps the Python arguments that appear in error messages to the equivalent command-line flags."""
 

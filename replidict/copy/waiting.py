@@ -45,6 +45,19 @@ on_write: ContextVar[Callable[[DictCopy, Prepared], object] | None] = ContextVar
 """A function that is called before each write that this thread or task waits for. A transaction's body sets it, to
 notice writes that bypass the transaction."""
 
+acting_for: ContextVar[str | None] = ContextVar("replidict.acting_for", default=None)
+"""The id of an access token while this thread or task handles a request of its holder. The state machine applies the
+writes of such a request only if the token allows them, and is still valid."""
+
+
+def _as_token(prepared: Prepared, token_id: str) -> Prepared:
+    def wrapped(operation: cmd.Operation) -> cmd.AsToken:
+        assert not isinstance(operation, cmd.AsToken)
+        return cmd.AsToken(token_id, operation)
+
+    before = None if prepared.before is None else wrapped(prepared.before)
+    return Prepared(wrapped(prepared.operation), prepared.size + len(token_id), before)
+
 
 class Waiter(ABC):
     """One caller that waits for a node. The generator methods are the basic waits, which all others build on."""
@@ -71,6 +84,8 @@ class Waiter(ABC):
             raise waits_for_itself(NotCommitted, "this write was not sent and will not be applied")
         if (notice := on_write.get()) is not None:
             notice(copy, prepared)
+        if (token_id := acting_for.get()) is not None:
+            prepared = _as_token(prepared, token_id)
         write, deadline = Write(prepared.operation, prepared.size, self.wake, prepared.before), copy.clock() + seconds
         try:
             copy.proposals.submit(write)

@@ -11,6 +11,7 @@ Rules:
 
 4. Each request declares the type of its `answer`, and the `pool` of threads that handles it. If that type is a
    `PartialAnswer`, any number of them are followed by a `DoneAnswer`.
+5. What a request touches is declared in `server.request_access`. Otherwise it is refused to an access token.
 
 Keys and values are encoded with the built-in codec, whatever codec the node uses.
 """
@@ -24,7 +25,7 @@ import msgspec
 from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, Status, TokenInfo
 
 TIMEOUT_MAX = 3600.0  # seconds
 PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in total
@@ -33,6 +34,7 @@ _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_MAX)]
 _Limit = Annotated[int, msgspec.Meta(ge=0, le=PAGE_MAX)]
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=1000)]
+_Prefixes = Annotated[list[Annotated[str, msgspec.Meta(max_length=1000)]], msgspec.Meta(max_length=1000)]
 _JobState = Literal["waiting", "delayed", "running", "failed"]
 
 Pool = Literal["waits", "changes", "looks", "lists", "copies", "watches"]
@@ -203,6 +205,12 @@ class DiscoverAnswer(_Answer, frozen=True, tag=50):
     """From the founder of a recovered cluster: its notice to each old cluster. 0.4.0 sends none."""
 
 
+class TokensAnswer(_Answer, frozen=True, tag=110):
+    """The access tokens, by name."""
+
+    tokens: list[TokenInfo]
+
+
 Answer = (
     DoneAnswer
     | FailedAnswer
@@ -220,6 +228,7 @@ Answer = (
     | EntriesAnswer
     | CountAnswer
     | LimitsAnswer
+    | TokensAnswer
     | DiscoverAnswer
 )
 PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
@@ -518,6 +527,43 @@ class CheckEntriesRequest(_Request, frozen=True, tag=28):
     entries: bytes
 
 
+class CheckAccessRequest(_Request, frozen=True, tag=113):
+    """Fail unless the client's token may write all these keys. `entries` is as in `SetManyRequest`, without values."""
+
+    since = 5
+    answer = DoneAnswer
+    pool = "looks"
+    entries: bytes
+
+
+class CreateTokenRequest(WriteRequest, frozen=True, tag=110):
+    """Add an access token. The client has made it, and sends only its id and verifier (see `token_keys`)."""
+
+    since = 5
+    answer = DoneAnswer
+    name: _Name
+    token_id: _Text
+    verifier: bytes
+    read: _Prefixes
+    write: _Prefixes
+    ttl: float | None
+
+
+class ListTokensRequest(_Request, frozen=True, tag=111):
+    """List the access tokens, with a linearizable read."""
+
+    since = 5
+    answer = TokensAnswer
+
+
+class RevokeTokenRequest(WriteRequest, frozen=True, tag=112):
+    """Revoke an access token. The answer says whether there was one with this name."""
+
+    since = 5
+    answer = ConditionAnswer
+    name: _Name
+
+
 class ListJobsRequest(_Request, frozen=True, tag=40):
     """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Every entry has a `job`."""
 
@@ -595,6 +641,10 @@ Request = (
     | DeletePrefixRequest
     | GetLimitsRequest
     | CheckEntriesRequest
+    | CheckAccessRequest
+    | CreateTokenRequest
+    | ListTokensRequest
+    | RevokeTokenRequest
     | ListJobsRequest
     | ListQueuesRequest
     | ChangeJobRequest

@@ -499,6 +499,11 @@ class Workers:
         del self._threads[place]
         self._free.append(place)
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether there is neither a job nor a thread."""
+        return not self._work and not self._threads
+
     def withdraw(self, key: Hashable) -> bool:
         """Withdraw the job with this key. Returns False if the job has already begun."""
         return self._work.pop(key, None) is not None

@@ -36,7 +36,8 @@ from replidict.runtime.operating_system import descriptor_limit
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.server.effect_feed import EffectFeed
 from replidict.server.token_feed import Allowance, TokenFeed
-from replidict.server.token_holders import check_message, without_digest
+from replidict.server.token_holders import check_message
+from replidict.status import without_digest
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import release_of

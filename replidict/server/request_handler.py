@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -19,10 +19,11 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.key_ranges import keys_in_order
 from replidict.copy.leases import milliseconds
 from replidict.copy.reads import confirm
-from replidict.copy.waiting import Waiter, run
+from replidict.copy.waiting import Waiter, acting_for, run
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief, printable
+from replidict.errors import AccessDenied, NotCommitted, ReadTimeout, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Access, Touch
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key
@@ -30,6 +31,7 @@ from replidict.machine.queues import decode_job
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
+from replidict.operations import tokens
 from replidict.operations.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.operations.entries import jobs_of
 from replidict.operations.keyspace import Keyspace
@@ -46,11 +48,12 @@ from replidict.security import check_id, member_of
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
+from replidict.server.request_access import check_request
 from replidict.server.supersede_notifier import take_notice
-from replidict.status import Status
+from replidict.status import Status, without_digest
 from replidict.storage.backup import not_made
 from replidict.storage.directory import remove
-from replidict.transport.admission import CLIENTS_MAX, Clients
+from replidict.transport.admission import CLIENTS_MAX, Clients, TokenInUse
 from replidict.version import Release
 
 # -- watch streams ----------------------------------------------------------------------------------------------------
@@ -64,26 +67,26 @@ from replidict.version import Release
 PART_BYTES = 256 * 1024
 
 CHECK_INTERVAL = 1.0
-"""If there is no change for this many seconds, check that the client is still connected, and send it the current
-revision."""
+"""How often a watch without changes checks that its client is still connected, and sends it the current revision, in
+seconds."""
 
 Plain = Callable[[bytes, bytes | None], bytes | None]
 
 
 def changes_for(
-    request: WatchRequest, node: DictCopy, waits: Callable[[], bool], plain: Plain
+    request: WatchRequest, node: DictCopy, waits: Callable[[], bool], plain: Plain, only: tuple[str, ...] | None
 ) -> Generator[EventsAnswer]:
     """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
 
     `plain` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
-    revision, so that it can resume from that revision on another node.
+    revision, so that it can resume from that revision on another node. `only` is as in `Interest`.
     """
     history, woken = node.history, SimpleQueue[None]()
     key = None if request.key is None else frozenset((canonical_key(request.key),))
     if key is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
     told = after = history.newest if request.after is None else request.after
-    cursor = Cursor(history, Interest(key, request.prefix), lambda: woken.put(None), told)
+    cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), told)
     reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
 
     def on_ahead() -> None:
@@ -94,6 +97,7 @@ def changes_for(
         confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
     try:
         yield EventsAnswer(request.id, told, True, [])
+        check_at = clock() + CHECK_INTERVAL
         while node.failure is None and waits():
             if reached:
                 raise from_elsewhere(after, reached[0], history)
@@ -102,9 +106,10 @@ def changes_for(
                 cursor.passed(found)
                 told = found.revision
                 continue
-            try:
-                woken.get(timeout=CHECK_INTERVAL)
-            except Empty:
+            with suppress(Empty):
+                woken.get(timeout=max(check_at - clock(), 0.0))
+            if clock() >= check_at:
+                check_at = clock() + CHECK_INTERVAL
                 if cursor.read() is None and cursor.revision > told:
                     told = cursor.revision
                     yield EventsAnswer(request.id, told, True, [])
@@ -139,6 +144,8 @@ def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
 #    can't start within its timeout is refused.
 # 3. Keys, values and addresses are checked in the same way as the arguments of `ReplicatedDict`.
 # 4. If a client disconnects, its requests end within their timeouts. If the node stops, all requests end.
+# 5. Each access token has pools of its own, so its holder can only delay itself. Its requests are checked by
+#    `request_access`, and listings show only what it may read.
 
 
 logger = Logger(__name__)
@@ -154,6 +161,13 @@ POOLS: dict[msg.Pool, int] = {"waits": 16, "changes": 4, "looks": 4, "lists": 4,
 - `watches`: requests to watch the dict
 """
 
+TOKEN_POOLS: dict[msg.Pool, int] = {"waits": 8, "changes": 1, "looks": 2, "lists": 2, "copies": 1, "watches": 32}
+"""The same for the requests of one token."""
+
+VALIDATED_BYTES = 4096
+"""A token's larger values are stored as they arrive, like those of a connected process. Decoding one could take much
+memory and time. Only a node with a custom codec has to do that."""
+
 NO_THREAD = "this node can't start another thread: try again"
 FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
 PIECE_BYTES = 256 * 1024
@@ -167,14 +181,43 @@ T = TypeVar("T")
 
 
 class _Call(NamedTuple):
-    """The client that has made a request, and the time at which the request's timeout expires."""
+    """The client that has made a request, the time at which the request's timeout expires, the client's token, and the
+    pools for its requests."""
 
     client: int
     deadline: float
+    token: TokenInUse | None
+    pools: dict[msg.Pool, Workers]
 
     @property
     def left(self) -> float:
         return max(self.deadline - clock(), 0.0)
+
+    def allows(self, touch: Touch) -> bool:
+        return self.token is None or self.token.access.allows(touch)
+
+    def only(self, prefix: str) -> tuple[str, ...] | None:
+        """Return the prefixes of what the client may read under this prefix, or None if it may read all of that."""
+        if self.token is None or self.token.access.may_read(prefix):
+            return None
+        return self.token.access.visible(prefix)
+
+
+class _Verbatim:
+    """A codec for values that are already encoded."""
+
+    def encode(self, value: bytes, /) -> bytes:
+        return value
+
+    decode = encode
+
+
+class _Values(NamedTuple):
+    """How the values of a request are stored: the result of `decode` is passed to `operations` or `codec`."""
+
+    decode: Callable[[bytes], Any]
+    codec: Codec
+    operations: Operations[Any, Any]
 
 
 Handler = Callable[[Any, _Call], Answer | Iterator[Answer] | None]
@@ -204,7 +247,13 @@ class RequestHandler:
         self._operations: Operations[Any, Any] = Operations(
             node, Keyspace(node, self._options), ValueCodec(codec, self._options)
         )
-        self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
+        self._decoded = self._large = _Values(decode, codec, self._operations)
+        if isinstance(codec, FaithfulCodec):
+            values = ValueCodec(_Verbatim(), self._options)
+            self._large = _Values(bytes, values.codec, Operations(node, Keyspace(node, self._options), values))
+        self._pools = self._new_pools(POOLS)
+        self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
+        self._is_closed = False
         self._handlers: dict[type, Handler] = {
             msg.GetRequest: self._get,
             msg.SetRequest: self._set,
@@ -220,15 +269,16 @@ class RequestHandler:
             msg.ListKeysRequest: self._keys,
             msg.ListEntriesRequest: self._entries,
             msg.CheckEntriesRequest: self._check_entries,
+            msg.CheckAccessRequest: lambda request, call: None,
             msg.ExportRequest: self._export,
             msg.WatchRequest: self._watch,
             msg.GetLimitsRequest: self._limits,
-            msg.GetLocksRequest: lambda request, _: msg.LocksAnswer(request.id, list(node.lock_infos())),
+            msg.GetLocksRequest: self._locks,
             msg.BreakLockRequest: self._break_lock,
             msg.ListQueuesRequest: self._queues,
             msg.ListJobsRequest: self._jobs,
             msg.ChangeJobRequest: self._change_job,
-            msg.GetMembersRequest: lambda request, _: msg.MembersAnswer(request.id, list(cluster.members())),
+            msg.GetMembersRequest: self._members,
             msg.AddPeerRequest: self._add_peer,
             msg.RemovePeerRequest: self._remove_peer,
             msg.TransferRequest: self._transfer,
@@ -236,22 +286,48 @@ class RequestHandler:
             msg.DiscoverRequest: lambda request, _: node.call_and_wait(partial(answer_to, request, node)),
             msg.SupersedeRequest: lambda request, _: take_notice(node, request),
             msg.BackupRequest: self._backup,
+            msg.CreateTokenRequest: self._create_token,
+            msg.ListTokensRequest: self._list_tokens,
+            msg.RevokeTokenRequest: self._revoke_token,
         }
         for left in directory.glob(f"{ASKED}*"):
             remove(left)  # an earlier process was killed during a backup
-        clients.on_request, clients.on_over = self.on_request, self.on_over
+        clients.on_request, clients.on_over, clients.access_of = self.on_request, self.on_over, self._access_of
+
+    def _access_of(self, token_id: str) -> Access | None:
+        token = self._node.machine.coordination.tokens.by_id.get(token_id)
+        return None if token is None else token.access
+
+    def _new_pools(self, sizes: dict[msg.Pool, int]) -> dict[msg.Pool, Workers]:
+        return {name: Workers(f"replidict {self._node.engine.address} {name}", most) for name, most in sizes.items()}
+
+    def _pools_of(self, token: TokenInUse | None) -> dict[msg.Pool, Workers]:
+        if token is not None and token.id not in self._token_pools:
+            used = {
+                token_id: pools
+                for token_id, pools in self._token_pools.items()
+                if not all(pool.is_unused for pool in pools.values())
+            }
+            self._token_pools = used | {token.id: self._new_pools(TOKEN_POOLS)}
+        # Check `_is_closed` last, because `close` may have missed the new pools. The main pools then refuse all work.
+        return self._pools if token is None or self._is_closed else self._token_pools[token.id]
+
+    def _all_pools(self) -> list[Workers]:
+        return [pool for pools in (self._pools, *self._token_pools.values()) for pool in pools.values()]
 
     def on_request(self, client: int, request: Request) -> None:
         """Answer a status request at once. Pass any other request to a worker thread."""
+        token = self._clients.token_of(client)
         if isinstance(request, msg.GetStatusRequest):
-            self._end(client, msg.StatusAnswer(request.id, self._status()))
-        elif not self._put(request, _Call(client, clock() + request.timeout)):
+            status = self._status()
+            self._end(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
+        elif not self._put(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
             self._end(client, _failed(request, ReplidictError(NO_THREAD)))
 
     def on_over(self, client: int, request: Request) -> None:
         """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
         handling it."""
-        if any(pool.withdraw((client, request.id)) for pool in self._pools.values()):
+        if any(pool.withdraw((client, request.id)) for pool in self._all_pools()):
             self._end(client, self._too_late(request))
 
     def _end(self, client: int, answer: Answer) -> None:
@@ -264,17 +340,20 @@ class RequestHandler:
         return _failed(request, kind(why))
 
     def _put(self, request: Request, call: _Call) -> bool:
-        pool = self._pools["waits" if getattr(request, "linearizable", False) else request.pool]
+        pool = call.pools["waits" if getattr(request, "linearizable", False) else request.pool]
         return pool.put((call.client, request.id), partial(self._serve, request, call))
 
     def close(self) -> None:
         """Drop the queued requests, and accept no new ones. Requests in progress end when the node has stopped."""
         for pool in self._pools.values():
             pool.close()
+        self._is_closed = True
+        for pool in self._all_pools():
+            pool.close()
 
     def join(self) -> None:
         """Wait for requests in progress. Stop the node first."""
-        for pool in self._pools.values():
+        for pool in self._all_pools():
             pool.join()
 
     # -- in a thread of a pool ----------------------------------------------------------------------------------------
@@ -283,12 +362,16 @@ class RequestHandler:
         if not call.left and request.timeout:
             self._send(call.client, self._too_late(request))
             return
+        acting_for.set(None if call.token is None else call.token.id)
         try:
             with closing(self._answers(request, call)) as answers:
                 for answer in answers:
                     if not self._send(call.client, answer):
                         return
         except (ReplidictError, ValueError) as error:
+            if isinstance(error, AccessDenied) and call.token is not None:
+                with suppress(ReplidictError):  # the node has stopped
+                    self._node.call_and_wait(partial(self._node.log_refusal, call.token.access.name, str(error)))
             self._send(call.client, _failed(request, error))
         except Exception:
             logger.exception("%s: could not do what a client asked", self._node.engine.address)
@@ -310,6 +393,8 @@ class RequestHandler:
 
     def _answers(self, request: Request, call: _Call) -> Generator[Answer]:
         """Handle a request, and yield its answers."""
+        if call.token is not None:
+            check_request(call.token.access, request, self._options)
         if isinstance(request, msg.Listing) and request.linearizable:
             # Only wait here. The listing itself may be long, so it belongs in its own pool.
             run(self._node, Waiter.read_barrier, call.left)
@@ -345,17 +430,19 @@ class RequestHandler:
         if_absent: bool = False,
         if_revision: int | None = None,
     ) -> Answer:
-        key, value = decode_key(request.key), decode(request.value)
+        values = self._values(request.value, call)
+        key, value, operations = decode_key(request.key), values.decode(request.value), values.operations
         if if_absent:
-            return msg.ConditionAnswer(
-                request.id, run(self._node, self._operations.add, key, value, modifiers, call.left)
-            )
+            return msg.ConditionAnswer(request.id, run(self._node, operations.add, key, value, modifiers, call.left))
         if if_revision is not None:
             return msg.ConditionAnswer(
-                request.id, run(self._node, self._operations.replace, key, value, if_revision, modifiers, call.left)
+                request.id, run(self._node, operations.replace, key, value, if_revision, modifiers, call.left)
             )
-        revision = run(self._node, Waiter.write, self._operations.put(key, value, modifiers), call.left)
+        revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
+
+    def _values(self, data: bytes, call: _Call) -> _Values:
+        return self._large if call.token is not None and len(data) > VALIDATED_BYTES else self._decoded
 
     def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
         fence = (request.lock, request.token) if isinstance(request, msg.SetFencedRequest) else None
@@ -378,7 +465,8 @@ class RequestHandler:
         return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
 
     def _watch(self, request: WatchRequest, call: _Call) -> Iterator[Answer]:
-        return changes_for(request, self._node, partial(self._clients.waits, call.client, request.id), self._plain)
+        waits = partial(self._clients.waits, call.client, request.id)
+        return changes_for(request, self._node, waits, self._plain, call.only(request.prefix or ""))
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
         key, by, default = decode_key(request.key), decode(request.by), decode(request.default)
@@ -408,9 +496,9 @@ class RequestHandler:
                 )
 
     def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
-        entries = msg.decode_entries(request.entries)
-        pairs = [(decode_key(entry.key), decode(entry.value or b"")) for entry in entries]
-        encoded = encoded_pairs(pairs, self._codec, self._options)
+        entries, values = msg.decode_entries(request.entries), self._values(request.entries, call)
+        pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
+        encoded = encoded_pairs(pairs, values.codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
@@ -424,19 +512,22 @@ class RequestHandler:
         revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _listed(self, request: msg.Listing) -> Iterator[bytes]:
+    def _listed(self, request: msg.Listing, call: _Call) -> Iterator[bytes]:
         """Return the encoded keys that a client has asked for."""
         self._node.await_copy(request.timeout)
         after = None if request.after is None else decode_key(request.after)
         behind = after if type(after) is str else request.after
-        texts, others = keys_in_order(self._node.machine, request.prefix, behind, request.limit)
-        return chain(map(encode_key, texts), others)
+        only, left = call.only(request.prefix), request.limit
+        for prefix in [request.prefix] if only is None else only:
+            texts, others = keys_in_order(self._node.machine, prefix, behind, left)
+            yield from chain(map(encode_key, texts), others)
+            left -= len(texts)
 
     def _keys(self, request: msg.ListKeysRequest, call: _Call) -> Iterator[Answer]:
-        return _keys_answers(request, self._listed(request))
+        return _keys_answers(request, self._listed(request, call))
 
     def _entries(self, request: msg.ListEntriesRequest, call: _Call) -> Iterator[Answer]:
-        found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request))
+        found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request, call))
         entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
         for part in in_parts(entries, size_of, PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, part)
@@ -454,9 +545,12 @@ class RequestHandler:
             )
         )
 
+        only = call.only(request.prefix)
+        wanted = request.prefix if only is None else only
+
         def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
             for number, (where, item) in enumerate(pairs, 1):
-                if request.prefix and not (type(where) is str and where.startswith(request.prefix)):
+                if wanted != "" and not (type(where) is str and where.startswith(wanted)):
                     continue
                 deadline = leases.deadline(item.position)
                 if deadline is None or deadline > now:
@@ -470,6 +564,10 @@ class RequestHandler:
 
     # -- locks and queues ----------------------------------------------------------------------------------------------
 
+    def _locks(self, request: msg.GetLocksRequest, call: _Call) -> Answer:
+        locks = [lock for lock in self._node.lock_infos() if call.allows(Touch("lock", lock.name, writes=False))]
+        return msg.LocksAnswer(request.id, locks)
+
     def _break_lock(self, request: msg.BreakLockRequest, call: _Call) -> Answer:
         held = run(self._node, self._operations.break_lock, request.name, request.token, call.left)
         return msg.ConditionAnswer(request.id, held)
@@ -479,7 +577,9 @@ class RequestHandler:
         return msg.ConditionAnswer(request.id, run(self._node, change_job, change, call.left))
 
     def _queues(self, request: msg.ListQueuesRequest, call: _Call) -> Iterator[Answer]:
-        return _keys_answers(request, map(encode_key, sorted(self._node.machine.coordination.queues.indexes.copy())))
+        prefixes = sorted(self._node.machine.coordination.queues.indexes.copy())
+        shown = (each for each in prefixes if call.allows(Touch("entries", each, writes=False)))
+        return _keys_answers(request, map(encode_key, shown))
 
     def _jobs(self, request: msg.ListJobsRequest, call: _Call) -> Iterator[Answer]:
         run(self._node, Waiter.read_barrier, call.left)
@@ -492,6 +592,10 @@ class RequestHandler:
             yield msg.EntriesAnswer(request.id, part)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
+
+    def _members(self, request: msg.GetMembersRequest, call: _Call) -> Answer:
+        members = self._cluster.members()
+        return msg.MembersAnswer(request.id, list(members if call.token is None else map(without_digest, members)))
 
     def _add_peer(self, request: msg.AddPeerRequest, call: _Call) -> None:
         self._cluster.change(AddMember(member_of(request.address), request.voter), call.left)
@@ -515,6 +619,20 @@ class RequestHandler:
             request.id, self._node.store.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def _create_token(self, request: msg.CreateTokenRequest, call: _Call) -> None:
+        made = tokens.creation(
+            request.name, request.token_id, request.verifier, request.read, request.write, request.ttl
+        )
+        run(self._node, tokens.add, made, call.left)
+
+    def _list_tokens(self, request: msg.ListTokensRequest, call: _Call) -> Answer:
+        return msg.TokensAnswer(request.id, list(run(self._node, tokens.listed, call.left)))
+
+    def _revoke_token(self, request: msg.RevokeTokenRequest, call: _Call) -> Answer:
+        return msg.ConditionAnswer(request.id, run(self._node, tokens.revoke, request.name, call.left))
 
     # -- backups ------------------------------------------------------------------------------------------------------
 

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TypeVar
-
 from replidict.machine.access.rights import Access, Touch
 from replidict.protocol import copy_messages as msg
-from replidict.status import Member, Status
 from replidict.transport.framing import WireError
 
 MESSAGE_BYTES = 4 * 1024 * 1024
@@ -29,8 +25,6 @@ MESSAGES: dict[type, Touch | None] = {
 """What each message of a connected process touches, or None if it touches nothing but what it contains. Any other
 message is refused."""
 
-Shown = TypeVar("Shown", Status, Member)
-
 
 def check_message(access: Access, message: msg.FromConnected, size: int) -> None:
     """Raise `AccessDenied` if a token may not send this message, or `WireError` if it is invalid."""
@@ -41,8 +35,3 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))
     if touch is not None:
         access.check(touch)
-
-
-def without_digest(shown: Shown) -> Shown:
-    """Return a status or a member for a token's holder. From two digests, it could work out a short value."""
-    return replace(shown, digest="")

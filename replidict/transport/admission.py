@@ -11,9 +11,13 @@ from math import inf
 from typing import Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from replidict.protocol.client_messages import Answer, FailedAnswer, Request
+from replidict.machine.access.rights import Access
+from replidict.protocol.client_messages import Answer, FailedAnswer, Request, WriteRequest
+from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import encode
+from replidict.runtime.shares import Shares
 from replidict.transport.framing import frame
 from replidict.transport.sockets import SocketConnection
 
@@ -37,6 +41,10 @@ from replidict.transport.sockets import SocketConnection
 #    started any more.
 # 6. Requests never reach the engine. They are passed to `on_request`, which must not block, and answered through
 #    `answer`. Both are called in the node's thread.
+# 7. The clients of one access token get only a share of the places and of `room` (see `runtime.shares`). In rule 3,
+#    clients with a token are disconnected first.
+# 8. Once a token has ended, its reads and watches fail with `AccessDenied`, and nothing more of their answers is sent.
+#    Its clients are disconnected as soon as their writes are answered, since those may have been applied before.
 
 
 CLIENTS_MAX = 64
@@ -44,6 +52,8 @@ REQUESTS_MAX = 16
 BYTES_MAX = 64 * 1024 * 1024
 IDLE_MAX = 60.0  # how long a client may stay connected without a pending request, in seconds
 STALL_MAX = 10.0  # how long a client may leave answers unread, or pause within a request, in seconds
+
+_NOTHING = Access("", (), ())
 
 
 class PendingRequest(NamedTuple):
@@ -54,11 +64,19 @@ class PendingRequest(NamedTuple):
     begin_by: float  # when the request times out, on the node's clock
 
 
+class TokenInUse(NamedTuple):
+    """The access token with which a client has authenticated."""
+
+    id: str
+    access: Access
+
+
 class ClientState:
     """One client."""
 
-    def __init__(self, connection: SocketConnection, now: float) -> None:
-        self.connection = connection
+    def __init__(self, connection: SocketConnection, now: float, token: TokenInUse | None) -> None:
+        self.connection, self.token = connection, token
+        self.token_id = connection.session.token_id
         self.under_way: dict[int, PendingRequest] = {}  # by request id
         self.since = now  # when the client last had a pending request or read part of an answer
         self.taken = 0
@@ -93,8 +111,10 @@ class Clients:
         self.on_over: Callable[[int, Request], None] = lambda number, request: None
         """Called when a request times out or its client disconnects, with the client's number and the request. The
         request may already be running. If it isn't, it must not be started."""
+        self.access_of: Callable[[str], Access | None] = lambda token_id: _NOTHING
+        """Returns what the token with this id allows, or None if it has ended."""
         self._clients: dict[int, ClientState] = {}  # by a number that is never reused
-        self._bytes = 0
+        self._places, self._bytes = Shares(), Shares()
         self._last = 0
 
     def __len__(self) -> int:
@@ -102,23 +122,26 @@ class Clients:
 
     def come(self, connection: SocketConnection, now: float) -> None:
         """Add an authenticated client."""
-        if len(self._clients) >= CLIENTS_MAX:
-            idle = [client for client in self._clients.values() if client.idle]
+        token_id = connection.session.token_id
+        while not self._places.take(token_id, CLIENTS_MAX):
+            is_full = self._places.is_within_share(token_id, CLIENTS_MAX)
+            idle = [each for each in self._clients.values() if each.idle and (is_full or each.token_id == token_id)]
             if not idle:
-                self._disconnect_with_error(
-                    connection, f"this node has {CLIENTS_MAX} clients, its maximum: try another"
-                )
+                many = f"{CLIENTS_MAX} clients, its maximum" if is_full else "no room for more clients with this token"
+                self._disconnect_with_error(connection, f"this node has {many}: try another")
                 return
             self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
         self._last += 1
-        self._clients[self._last] = ClientState(connection, now)
+        token = None if token_id is None else TokenInUse(token_id, self.access_of(token_id) or _NOTHING)
+        self._clients[self._last] = ClientState(connection, now, token)
         connection.client = self._last
 
     def gone(self, number: int) -> None:
         """Remove a client that was disconnected."""
         client = self._clients.pop(number)
+        self._places.give_back(client.token_id)
         for asked in client.under_way.values():
-            self._bytes -= asked.size
+            self._bytes.give_back(client.token_id, asked.size)
             self.on_over(number, asked.request)
 
     def on_message(self, number: int, request: Request, now: float) -> None:
@@ -127,16 +150,18 @@ class Clients:
         size = sum(len(part) for part in msgspec.structs.astuple(request) if isinstance(part, bytes | str))
         if request.id in client.under_way or not request.id:
             self._disconnect_with_error(client.connection, f"the id {request.id} can't be used (again)")
-        elif len(client.under_way) >= REQUESTS_MAX or self._bytes + size > self.room:
+        elif self.on_request is None:
+            self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
+        elif (ended := self._ended(client)) is not None:
+            self._queue(client.connection, self.frame(replace(ended, id=request.id)))
+            self._end_requests(number)
+        elif len(client.under_way) >= REQUESTS_MAX or not self._bytes.take(client.token_id, self.room, size):
             self._disconnect_with_error(
                 client.connection, f"too much at once: wait for the answers to {REQUESTS_MAX} requests"
             )
-        elif self.on_request is None:
-            self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
         else:
             begin_by = now + request.timeout if request.timeout else inf
             client.under_way[request.id] = PendingRequest(request, size, begin_by)
-            self._bytes += size
             client.since = now
             self.on_request(number, request)
 
@@ -146,13 +171,14 @@ class Clients:
         Returns "full" if the client's send queue is full and the caller must try again later, "gone" if the client is
         no longer waiting for the answer, and "sent" otherwise.
         """
+        self._end_requests(number)
         client = self._clients.get(number)
         if client is None or client.connection.dead or request_id not in client.under_way:
             return "gone"
         if not last and client.connection.full:
             return "full"
         if last:
-            self._bytes -= client.under_way.pop(request_id).size
+            self._bytes.give_back(client.token_id, client.under_way.pop(request_id).size)
         self._queue(client.connection, framed)
         self.check_room(number)
         return "sent"
@@ -162,17 +188,40 @@ class Clients:
         client = self._clients.get(number)
         while client is not None and client.held and sum(each.held for each in self._clients.values()) > self.room:
             large = [each for each in self._clients.values() if each.held > BYTES_MAX // CLIENTS_MAX]
-            victim = min(large, key=lambda each: max(each.since, each.connection.heard_at))
+            victim = min(large, key=lambda each: (each.token is None, max(each.since, each.connection.heard_at)))
             if victim.connection.idle:
                 victim.connection.session.forget()
                 self._disconnect_with_error(victim.connection, "too much is asked at once, by several: try again")
             else:
                 self._drop(victim.connection, "stalled", "the unsent answers to all clients take too much memory")
 
-    def token_of(self, number: int) -> str | None:
-        """Return the id of the token with which a client has authenticated, or None if it may do everything. Raises
-        `KeyError` if the client is gone."""
-        return self._clients[number].connection.session.token_id
+    def token_of(self, number: int) -> TokenInUse | None:
+        """Return the token with which a client has authenticated, or None if it may do everything. Raises `KeyError` if
+        the client is gone."""
+        return self._clients[number].token
+
+    def check_tokens(self) -> None:
+        """Enforce rule 8. Call this regularly."""
+        for number in list(self._clients):
+            self._end_requests(number)
+
+    def _ended(self, client: ClientState) -> FailedAnswer | None:
+        """Return the error for a client whose token has ended, or None."""
+        if client.token is None or self.access_of(client.token.id) is not None:
+            return None
+        return FailedAnswer(0, *pack(client.token.access.ended()))
+
+    def _end_requests(self, number: int) -> None:
+        client = self._clients.get(number)
+        if client is None or (ended := self._ended(client)) is None:
+            return
+        for request, size, _ in list(client.under_way.values()):
+            if number in self._clients and not isinstance(request, WriteRequest):  # sending may disconnect the client
+                del client.under_way[request.id]
+                self._bytes.give_back(client.token_id, size)
+                self._queue(client.connection, self.frame(replace(ended, id=request.id)))
+        if number in self._clients and not client.under_way:
+            self._disconnect(client.connection, ended)
 
     def waits(self, number: int, request_id: int) -> bool:
         """Whether this client is still waiting for an answer to this request. Can be called from any thread."""
@@ -204,7 +253,13 @@ class Clients:
         return bool(self._clients[number].under_way)
 
     def _disconnect_with_error(self, connection: SocketConnection, why: str) -> None:
-        self._part(connection, self.frame(FailedAnswer(0, "ReplidictError", why)))
+        self._disconnect(connection, FailedAnswer(0, "ReplidictError", why))
+
+    def _disconnect(self, connection: SocketConnection, last: FailedAnswer) -> None:
+        if connection.session.token_id is not None and connection.queued > BYTES_MAX // CLIENTS_MAX:
+            self._drop(connection, "dropped", last.text)  # rule 3 would no longer count its unsent answers
+        else:
+            self._part(connection, self.frame(last))
 
 
 # -- unauthenticated connections --------------------------------------------------------------------------------------

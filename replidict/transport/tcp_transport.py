@@ -304,6 +304,7 @@ class TcpTransport(Transport):
     def _check_connections(self, now: float) -> None:
         self._wake = now + PING_INTERVAL
         self._listener.tick(now)
+        self.clients.check_tokens()
         for connection in list(self._connections.values()):
             self._check_timeouts(connection, now)
         for peer in list(self._peers.values()):

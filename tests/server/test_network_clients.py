@@ -126,7 +126,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         message = client.heard[-1]
         assert isinstance(message, msg.FailedAnswer) and (message.id, message.error) == (0, "ReplidictError")
         assert len(asked) == {"no handler": 0, "too large": REQUESTS_MAX - 1}.get(what, REQUESTS_MAX)
-        assert hosts[0].wire.clients._bytes == 0 == len(hosts[0].wire.clients)
+        assert hosts[0].wire.clients._bytes.total == 0 == len(hosts[0].wire.clients)
         hosts[0].wire.clients.on_request = lambda client, request: asked.append((client, request))
         RawClient(net, stranger, hosts[0]).request(1)
         seen = len(asked)

@@ -1,0 +1,201 @@
+"""What the holder of a token can do with client requests, whatever it sends."""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+from contextlib import ExitStack
+from typing import get_args
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+from replidict import AccessDenied, EncodingError, ReplidictError
+from replidict.client import Client
+from replidict.machine.codec import decode, encode, encode_key
+from replidict.machine.queues import DIGITS, key_of
+from replidict.protocol import client_messages as msg
+from replidict.security import security_for
+from replidict.server import request_access, request_handler
+from replidict.transport import admission
+from tests.support.clusters import QUICK, cluster, wait_until, wire_of
+from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
+from tests.support.wire import SECRET
+
+KEY = encode_key("app/key")
+
+
+@pytest.fixture
+def both(tmp_path):
+    with node_and_token(tmp_path) as both:
+        yield both
+
+
+def test_every_request_declares_what_it_touches():
+    """A new request needs a row in `TOUCHES`."""
+    assert set(request_access.TOUCHES) == set(get_args(msg.Request))
+
+
+def test_a_request_that_declares_nothing_is_refused(both, monkeypatch):
+    """Forgetting a declaration opens nothing."""
+    monkeypatch.delitem(request_access.TOUCHES, msg.GetRequest)
+    with client_with(*both) as client, pytest.raises(AccessDenied, match="'app' may not use the request GetRequest"):
+        client.request(msg.GetRequest, KEY, False)
+
+
+def test_pages_span_the_prefixes(both):
+    """`after` and `limit` work across the prefixes that a token may read."""
+    with client_with(*both) as client:
+        for start in range(len(READABLE)):
+            after = encode_key(READABLE[start - 1]) if start else None
+            listed = client.stream(msg.ListKeysRequest, "", after, 2, False)
+            assert [decode(key) for part in listed for key in part.keys] == READABLE[start : start + 2]
+
+
+def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monkeypatch):
+    """It still learns the revision while others write. Nothing that is written after the revocation reaches it."""
+    monkeypatch.setattr(request_handler, "CHECK_INTERVAL", 0.02)
+    node, token = both
+    with client_with(node, token) as client, client_with(node, token) as idle:
+        answers = client.stream(msg.WatchRequest, None, None, None)
+        next(answers)
+        node.update({"app/key": 1, "other/key": 2, 3: 4})
+        assert [decode(event.key) for event in next(each for each in answers if each.events).events] == ["app/key"]
+        revision = node.set("other/key", 5)
+        assert next(answers) == msg.EventsAnswer(1, revision, True, [])
+        node.revoke_token("app")
+        node["app/key"] = "later"
+        with pytest.raises(AccessDenied, match="'app' was revoked"):
+            assert not next(each for each in answers if each.events)
+        wait_until(lambda: not len(wire_of(node).clients), "both clients are disconnected")
+        with pytest.raises(AccessDenied, match="'app' was revoked"):
+            idle.request(msg.SetRequest, KEY, KEY)
+
+
+def test_a_write_behind_the_revocation_is_refused(both, monkeypatch):
+    """The node has accepted the request while the token was valid, but the state machine has the last word."""
+    node, token = both
+
+    def check_then_revoke(*arguments):
+        request_access.check_request(*arguments)
+        node.revoke_token("app")
+
+    monkeypatch.setattr(request_handler, "check_request", check_then_revoke)
+    with client_with(node, token) as client, pytest.raises(AccessDenied):
+        client.request(msg.SetRequest, KEY, encode("late"))
+    assert node["app/key"] == "value"
+
+
+def test_a_token_cannot_crowd_out_others(both, monkeypatch):
+    """With all the connections and threads that it can get, an operator and another token are still served."""
+    monkeypatch.setattr(admission, "CLIENTS_MAX", 8)
+    monkeypatch.setitem(request_handler.TOKEN_POOLS, "watches", 4)
+    node, token = both
+    address, other = node.status().address, node.create_token("other", read=["other/"])
+    with ExitStack() as stack:
+        clients, watches = [], []
+        with pytest.raises(ReplidictError, match="no room for more clients with this token"):
+            while len(clients) < 8:
+                clients.append(stack.enter_context(client_with(node, token)))
+                watches.append(clients[-1].stream(msg.WatchRequest, None, None, None))
+                next(watches[-1])
+        assert len(clients) == 5
+        operator = Client(address, security=security_for(address, None, SECRET, False))
+        for client in map(stack.enter_context, (operator, client_with(node, other))):
+            assert next(client.stream(msg.WatchRequest, None, None, None)).last
+
+
+def test_large_requests_are_not_decoded(both, monkeypatch):
+    """Decoded data can be many times larger. Large values are stored as they are, and the rest is refused."""
+    node, token = both
+    monkeypatch.setattr(request_handler, "decode", None)
+    value, entry = [[]] * 10_000, msg.EncodedEntry(KEY, encode(bytes(200)))
+    with client_with(node, token) as client:
+        client.request(msg.SetRequest, KEY, encode(value))
+        assert node["app/key"] == value
+        with pytest.raises(EncodingError, match="max_key_bytes"):
+            client.request(msg.IncrementRequest, KEY, encode(bytes(100_000)), encode(0))
+        for count, why in ((request_access.ENTRIES_MAX, "send fewer"), (request_access.ENTRIES_MAX + 1, "length")):
+            with pytest.raises((ValueError, ReplidictError), match=why):
+                client.request(msg.SetManyRequest, msg.encode_entries([entry] * count))
+
+
+def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
+    """`--node a,b` and `watch` rely on this, also with a token that may read no key."""
+    with (
+        cluster(tmp_path, 2, secret=SECRET, options=QUICK, timeout=60) as (node, other),
+        client_with(node, node.create_token("nothing")) as client,
+    ):
+        assert client.is_current(60)
+        other.close()
+        wait_until(lambda: not client.is_current(0.3), "the node is not current")
+
+
+# -- fuzzing ----------------------------------------------------------------------------------------------------------
+
+TEXTS = ["", "a", "app/", "app/key", "app/number", "app/jobs/", "app/lock", "app/\0", "app/" + "x" * 990, "flags/"]
+TEXTS += ["flags/beta", "other/", "other/key", "other/jobs/", "other/lock", "127.0.0.1:1", "replidict.transact 'o'"]
+TEXTS += [key_of(f"{prefix}jobs/", number) for prefix in ("app/", "other/") for number in (0, 1, 10**DIGITS - 1)]
+OBJECTS = [*TEXTS, None, 1, 1.5, float("nan"), 10**400, ("app/", 1), b"app/key", "app/\ud800", [[]] * 5000]
+
+
+def made_up(kind, chance, name=""):
+    """Return a random value of a type that msgspec has described."""
+    match kind:
+        case inspect.UnionType():
+            return made_up(chance.choice(kind.types), chance, name)
+        case inspect.BytesType() if name == "entries":
+            return msg.encode_entries(made_up(inspect.type_info(list[msg.EncodedEntry]), chance))
+        case inspect.BytesType():
+            data = encode(chance.choice(OBJECTS))
+            return chance.choice([data] * 6 + [data[:-1], data + b"\0", chance.randbytes(3), chance.randbytes(5000)])
+        case inspect.StrType():
+            return chance.choice([text for text in TEXTS if (kind.min_length or 0) <= len(text)])
+        case inspect.IntType():
+            return chance.choice([0, 1, 2, 3, 1000, kind.le or (kind.lt or 2**63) - 1])
+        case inspect.FloatType():
+            return chance.choice([1e-9, 1.0, 1e10, 1e300, float("inf")])
+        case inspect.BoolType():
+            return chance.random() < 0.5
+        case inspect.LiteralType():
+            return chance.choice(kind.values)
+        case inspect.ListType():
+            return [made_up(kind.item_type, chance) for _ in range(chance.randrange(3))]
+        case inspect.DictType():
+            return {}
+        case inspect.StructType():
+            return kind.cls(*(made_up(field.type, chance, field.name) for field in kind.fields))
+    assert isinstance(kind, inspect.NoneType), kind
+    return None
+
+
+def answers_to(client, kind, fields):
+    if not isinstance(kind.answer, type) or not issubclass(kind.answer, msg.PartialAnswer):
+        return [client.request(kind, *fields)]
+    answers = client.stream(kind, *fields)
+    return [next(answers)] if kind is msg.WatchRequest else list(answers)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "1"))))
+def test_any_requests(both, caplog, seed):
+    """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""
+    node, token = both
+    chance, before, served = random.Random(seed), of_others(node), set()
+    client = client_with(node, token)
+    for kind in get_args(msg.Request) * 25:
+        fields = [made_up(field.type, chance, field.name) for field in inspect.type_info(kind).fields[2:]]
+        if client.lost:
+            client = client_with(node, token)
+        try:
+            shown = msgspec.msgpack.encode(answers_to(client, kind, fields))
+            served.add(kind)
+        except (ReplidictError, ValueError) as error:
+            shown = str(error).encode(errors="replace")
+        assert HIDDEN.encode() not in shown, (kind, fields)
+    client.close()
+    assert of_others(node) == before
+    assert len(served) > 15 and not any(kind.pool == "changes" or "Token" in kind.__name__ for kind in served)
+    assert not served & {msg.BackupRequest, msg.DiscoverRequest, msg.SupersedeRequest}
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
