@@ -42,9 +42,11 @@ from replidict.api.transaction import Commit, Transaction, conflict
 from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
+from replidict.copy import queries
 from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
 from replidict.machine.access.rights import Touch
+from replidict.machine.access.tokens import TokenRecord
 from replidict.operations import tokens
 from replidict.operations.answers import asking
 from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
@@ -906,6 +908,13 @@ async def catch_up(
 ) -> None:
     """Wait for this node's copy to catch up, as `get` would with these arguments, but don't read a value."""
     await a._catch_up(linearizable, max_staleness, timeout)
+
+
+async def find_token(
+    a: AsyncDict[Any, Any], token_id: str, seconds: float, linearizable: bool = False
+) -> TokenRecord | None:
+    """Return the access token with this id, or None if there is no valid one."""
+    return next(iter((await a._driver.run(asking, queries.Tokens(token_id), seconds, linearizable)).tokens), None)
 
 
 async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], seconds: float) -> int:

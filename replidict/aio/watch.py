@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, Self
 
 from typing_extensions import override
@@ -115,3 +116,8 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
             DecodingError: This machine can't decode a value; the next call tries the same change again.
         """
         return await self._next(timeout)
+
+
+def limit_to(watch: Watch[str, Any], prefixes: Iterable[str]) -> None:
+    """Make a new watch leave out the keys that have none of these prefixes, without decoding their values."""
+    watch._reader.limit_to(prefixes)

@@ -10,6 +10,7 @@ from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.copy.queries import Jobs
 from replidict.copy.statistics import Recent
+from replidict.copy.waiting import acting_for as acting_for
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
 from replidict.operations.value_codec import Typing

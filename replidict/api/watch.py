@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
@@ -226,6 +227,10 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The revision up to which `take` has returned all changes."""
         read_up_to = self._read_up_to
         return self.cursor.revision if read_up_to is None else read_up_to
+
+    def limit_to(self, prefixes: Iterable[str]) -> None:
+        """Leave out the changes to keys that have none of these prefixes. Snapshots are not affected."""
+        self.cursor.interest = replace(self._interest, only=tuple(map(self._keyspace.full_prefix, prefixes)))
 
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None

@@ -1,21 +1,20 @@
-"""The ASGI application: its endpoints, authorization and metrics."""
+"""The ASGI application: its endpoints and metrics."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import hmac
 import json
 import time
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
+from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from starlette.applications import Starlette
 from starlette.convertors import PathConvertor, register_url_convertor
-from starlette.datastructures import Headers
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -27,6 +26,7 @@ from replidict.api.internals import dict_of, options_of, texts_in_order, without
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from replidict.errors import EncodingError, OutcomeUnknown
+from replidict.http.access import FOLDER, Caller, Guard, caller_of, route_of
 from replidict.http.limits import Bodies, Bulkhead
 from replidict.http.problems import HANDLERS, Problem
 from replidict.http.requests import (
@@ -47,86 +47,7 @@ from replidict.http.requests import (
     ttl_of,
     value_of,
 )
-from replidict.http.streams import FOLDER, Live, StatusPage, Watches, is_page
-from replidict.security import is_loopback
-
-# -- authorization ----------------------------------------------------------------------------------------------------
-#
-# Decides which requests are answered. If the server has a token, a request must include it. Otherwise, the request must
-# be addressed to a loopback host.
-#
-# Rules:
-#
-# 1. If the server has a token, every request must include it (RFC 6750). The exceptions are the two health checks,
-#    which reveal no data, and the files of the status page, because a browser sends no token when it opens a page.
-# 2. If the server has no token, a request is refused if its Host header is not a loopback name. Otherwise a website
-#    could read the dict through a browser on this machine (DNS rebinding). Programs on other machines can still send a
-#    loopback name, so without a token `replidict serve` listens only on loopback.
-# 3. Tokens are compared in constant time. No token appears in a response or a log line.
-
-
-PROBES = {"/healthz", "/readyz"}
-_CHALLENGE = 'Bearer realm="replidict"'
-
-
-class Guard:
-    """ASGI middleware that lets only authorized requests through."""
-
-    def __init__(self, app: ASGIApp, token: str | None) -> None:
-        self._app = app
-        self._token = None if token is None else token.encode()
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass an authorized request on to the application, and refuse any other."""
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-            return
-        refusal = self._refusal(scope)
-        if refusal is not None:
-            await refusal.response()(scope, receive, send)
-            return
-        started = False
-
-        async def noting(message: Message) -> None:
-            nonlocal started
-            started = True
-            await send(message)
-
-        try:
-            await self._app(scope, receive, noting)
-        # The server cancels the requests that are still in progress when its shutdown timeout expires. If a request was
-        # writing, `_written` raises `OutcomeUnknown` instead.
-        except asyncio.CancelledError:
-            if not started:
-                await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
-
-    def _refusal(self, scope: Scope) -> Problem | None:
-        headers = Headers(scope=scope)
-        if self._token is None:
-            host = headers.get("Host")
-            if host is None or is_loopback(_name(host)):
-                return None
-            why = f"{host[:80]} is not this machine's loopback address; without a token nothing else is answered"
-            return Problem("not-loopback", why)
-        path = path_of(scope)
-        if path in PROBES or is_page(path):
-            return None
-        scheme, _, shown = headers.get("Authorization", "").partition(" ")
-        if scheme.lower() != "bearer":
-            return Problem("bad-token", "send it as: Authorization: Bearer TOKEN", {"WWW-Authenticate": _CHALLENGE})
-        if not hmac.compare_digest(shown.strip().encode("latin-1"), self._token):
-            challenge = f'{_CHALLENGE}, error="invalid_token"'
-            return Problem("bad-token", "this token is wrong", {"WWW-Authenticate": challenge})
-        return None
-
-
-def _name(host: str) -> str:
-    """Return the host name from a Host header, without the port and the brackets of an IPv6 address."""
-    name, colon, port = host.rpartition(":")
-    if not colon or not (port.isdigit() or not port):
-        name = host
-    return name.removeprefix("[").removesuffix("]")
-
+from replidict.http.streams import Live, StatusPage, Watches
 
 # -- request metrics --------------------------------------------------------------------------------------------------
 #
@@ -139,11 +60,25 @@ METHODS = {"GET", "HEAD", "PUT", "DELETE", "POST"}
 ROUTES = {
     "/", "/live", "/kv", "/transaction", "/watch", "/status", "/members", "/locks", "/healthz", "/readyz", "/metrics",
 }  # fmt: skip
-"""The values of the label `route`, besides `/kv/{key}`, `/page/{file}` and `other`."""
+"""The paths that have no placeholder."""
 STREAMS = {"/watch", "/live"}
 """Routes whose requests are not timed, because the client decides how long the response lasts."""
 OTHER = "other"
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+
+
+class _ShownMetrics:
+    """The metrics of a registry, without the queues that a caller may not read."""
+
+    def __init__(self, registry: CollectorRegistry, caller: Caller) -> None:
+        self._registry, self._sees = registry, caller.sees_queue
+
+    def collect(self) -> Iterator[Metric]:
+        for metric in self._registry.collect():
+            metric.samples = [
+                each for each in metric.samples if "queue" not in each.labels or self._sees(each.labels["queue"])
+            ]
+            yield metric
 
 
 class Metrics:
@@ -169,7 +104,8 @@ class Metrics:
     async def page(self, request: Request) -> Response:
         """GET /metrics, in the format that the Accept header asks for."""
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        return Response(encode(self._registry), headers={"Content-Type": content_type})
+        shown = _ShownMetrics(self._registry, caller_of(request))
+        return Response(encode(shown), headers={"Content-Type": content_type})
 
     def measured(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application so that its requests are counted and timed."""
@@ -202,10 +138,7 @@ class Metrics:
 
 
 def _route(path: str) -> str:
-    for folder, route in (("/kv/", "/kv/{key}"), (FOLDER, "/page/{file}")):
-        if path.startswith(folder):
-            return route
-    return path if path in ROUTES else OTHER
+    return route if (route := route_of(path)) in {*ROUTES, "/kv/{key}", "/page/{file}"} else OTHER
 
 
 # -- app --------------------------------------------------------------------------------------------------------------
@@ -262,6 +195,7 @@ class Endpoints:
     async def item(self, request: Request) -> Response:
         """GET, PUT, DELETE and POST /kv/KEY."""
         key = key_of(request, self._max_key_bytes)
+        caller_of(request).check_key(key, writes=request.method not in ("GET", "HEAD"))
         match request.method:
             case "PUT":
                 return await self._put(request, key)
@@ -277,6 +211,7 @@ class Endpoints:
         condition = condition_of(request)
         await catch_up(self._aio, *reading)
         seen = await self._aio.versioned(key, timeout=reading.timeout)
+        await caller_of(request).check_valid()
         if condition is not None and not condition.holds(None if seen is None else seen.revision):
             if not condition.negated or seen is None:
                 raise _unmet(key, condition)
@@ -345,7 +280,11 @@ class Endpoints:
         timeout = timeout_of(parameters_of(request, {"timeout"}))
         _refuse_condition(request)
         async with self._bodies.read(request) as body:
-            asked = transaction_of(body)
+            asked, caller = transaction_of(body), caller_of(request)
+            for compare in asked.compare:
+                caller.check_key(compare.key, writes=False)
+            for operation in asked.operations:
+                caller.check_key(operation.key, writes=True)
             with _adding():
                 revision = await _written(commit(self._aio, asked.add_to, timeout))
         return JSONResponse({"revision": revision})
@@ -354,21 +293,24 @@ class Endpoints:
         """GET /kv."""
         parameters = parameters_of(request, _READING | {"prefix", "limit", "after"})
         reading, limit = reading_of(parameters), limit_of(parameters)
-        prefix, after = parameters.get("prefix", ""), parameters.get("after")
+        caller = caller_of(request)
+        prefixes, after = caller.visible(parameters.get("prefix", "")), parameters.get("after")
         await catch_up(self._aio, *reading)
-        body = await self._listing.run(lambda: self._page(prefix, after, limit), reading.timeout)
+        body = await self._listing.run(lambda: self._page(prefixes, after, limit), reading.timeout)
+        await caller.check_valid()
         return Response(body, media_type="application/json")
 
-    def _page(self, prefix: str, after: str | None, limit: int) -> bytes:
+    def _page(self, prefixes: Sequence[str], after: str | None, limit: int) -> bytes:
         """Return one page of keys as JSON, sorted by code point. The member `next` is the page's last key, which the
         client passes as `after` to get the next page. On the last page, `next` is null."""
         keys: list[str] = []
-        while missing := limit + 1 - len(keys):  # one extra key shows whether there is another page
-            found = texts_in_order(self._dict, prefix, after, missing)
-            keys += filter(is_utf8, found)
-            if len(found) < missing:
-                break
-            after = found[-1]
+        for prefix in prefixes:
+            while missing := limit + 1 - len(keys):  # one extra key shows whether there is another page
+                found = texts_in_order(self._dict, prefix, after, missing)
+                keys += filter(is_utf8, found)
+                if len(found) < missing:
+                    break
+                after = found[-1]
         size, count = 0, 0
         while count < min(len(keys), limit) and size <= MAX_PAGE_BYTES:
             size += len(keys[count].encode())
@@ -381,19 +323,21 @@ class Endpoints:
     async def status(self, request: Request) -> Response:
         """GET /status."""
         parameters_of(request, set())
-        return JSONResponse(dataclasses.asdict(self._dict.status()))
+        return JSONResponse(dataclasses.asdict(caller_of(request).shown(self._dict.status())))
 
     async def members(self, request: Request) -> Response:
         """GET /members."""
         parameters_of(request, set())
-        members = await self._asking.run(self._dict.members, MEMBERS_WITHIN)
+        members = map(caller_of(request).shown, await self._asking.run(self._dict.members, MEMBERS_WITHIN))
         listed, tolerance = [dataclasses.asdict(member) for member in members], self._dict.status().failure_tolerance
         return JSONResponse({"members": listed, "failure_tolerance": tolerance})
 
     async def locks(self, request: Request) -> Response:
         """GET /locks."""
         parameters_of(request, set())
-        locks = await self._asking.run(self._dict.locks, MEMBERS_WITHIN)
+        caller = caller_of(request)
+        locks = filter(caller.sees_lock, await self._asking.run(self._dict.locks, MEMBERS_WITHIN))
+        await caller.check_valid()
         return JSONResponse({"locks": [dataclasses.asdict(lock) for lock in locks]})
 
     async def healthz(self, request: Request) -> Response:
@@ -427,8 +371,10 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     Args:
         d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
             that it stores, and writes are not validated.
-        token: The bearer token that requests must have. Without one, only requests whose Host header is a loopback name
-            are answered. Other machines can send such a header, too, so give a token if they can reach the application.
+        token: The bearer token that gives full access. Requests must have it, or an access token from `create_token`,
+            which limits them to its prefixes. Without `token`, requests are not limited, but only those whose Host
+            header is a loopback name are answered. Other machines can send such a header, too, so give a token if they
+            can reach the application.
 
     Raises:
         TypeError: `d` is not a replidict dict.
@@ -466,7 +412,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
             Route("/readyz", store.readyz),
             Route("/metrics", metrics.page),
         ],
-        middleware=[Middleware(metrics.measured), Middleware(Guard, token)],
+        middleware=[Middleware(metrics.measured), Middleware(Guard, d, token)],
         exception_handlers=HANDLERS,
         lifespan=lifespan,
     )

@@ -1,4 +1,5 @@
-"""Limits on the memory for request bodies, and on the threads that handle requests."""
+"""Limits on the memory for request bodies, and on the threads that handle requests. Each access token gets
+only a share of them."""
 
 from __future__ import annotations
 
@@ -9,7 +10,9 @@ from typing import TypeVar
 
 from starlette.requests import Request
 
+from replidict.api.internals import acting_for
 from replidict.http.problems import Problem
+from replidict.runtime.shares import Shares
 from replidict.runtime.threads import Call, Workers, clock
 
 # -- request bodies ---------------------------------------------------------------------------------------------------
@@ -37,7 +40,7 @@ class Bodies:
     def __init__(self, max_bytes: int) -> None:
         """`max_bytes` is the maximum size of one body."""
         self._max_bytes = max_bytes
-        self._room = max(MIN_ROOM, 4 * max_bytes)
+        self._room, self._held = max(MIN_ROOM, 4 * max_bytes), Shares()
 
     @asynccontextmanager
     async def read(self, request: Request) -> AsyncIterator[bytes]:
@@ -47,18 +50,17 @@ class Bodies:
         announced = request.headers.get("Content-Length", "")
         if announced.isdigit() and int(announced) > self._max_bytes:
             raise self._too_large()
-        held = 0
+        held, token_id = 0, acting_for.get()
         try:
             chunks: list[bytes] = []
             try:
                 async with asyncio.timeout(SECONDS):
                     async for chunk in request.stream():
-                        held += len(chunk)
-                        self._room -= len(chunk)
-                        if held > self._max_bytes:
+                        if held + len(chunk) > self._max_bytes:
                             raise self._too_large()
-                        if self._room < 0:
+                        if not self._held.take(token_id, self._room, len(chunk)):
                             raise Problem("busy", "too many large bodies are being received")
+                        held += len(chunk)
                         chunks.append(chunk)
             except TimeoutError:
                 raise Problem(
@@ -68,7 +70,7 @@ class Bodies:
                 ) from None
             yield b"".join(chunks)
         finally:
-            self._room += held
+            self._held.give_back(token_id, held)
 
     def _too_large(self) -> Problem:
         return Problem("body-too-large", f"a value may have {self._max_bytes} bytes")
@@ -90,7 +92,7 @@ class Bulkhead:
 
     def __init__(self, name: str, threads: int, waiting: int) -> None:
         self._pool = Workers(f"replidict http {name}", threads)
-        self._room = threads + waiting
+        self._room, self._places = threads + waiting, Shares()
 
     async def run(self, call: Callable[[], Returned], seconds: float) -> Returned:
         """Run `call` in a thread of the pool and return its result.
@@ -98,9 +100,7 @@ class Bulkhead:
         Errors from `call` propagate. Raises `Problem` if the queue is full or no thread becomes free within `seconds`
         (0 means no limit).
         """
-        if self._room == 0:
-            raise Problem("busy", "this node is handling too many requests")
-        deadline = clock() + seconds
+        deadline, token_id = clock() + seconds, acting_for.get()
 
         def begin() -> Returned:
             if seconds and clock() >= deadline:
@@ -114,7 +114,8 @@ class Bulkhead:
                 loop.call_soon_threadsafe(done.set)
 
         under_way = Call(begin, wake)
-        self._room -= 1
+        if not self._places.take(token_id, self._room):
+            raise Problem("busy", "this node is handling too many requests")
         try:
             if not self._pool.put(under_way, under_way.run):
                 raise Problem("busy", "this node can't start another thread")
@@ -124,7 +125,7 @@ class Bulkhead:
             under_way.withdraw()
             raise
         finally:
-            self._room += 1
+            self._places.give_back(token_id)
 
     def close(self) -> None:
         """Drop the queued calls, and accept no new ones. Calls in progress may keep running until the dict is

@@ -28,6 +28,7 @@ PROBLEMS: dict[str, tuple[int, str]] = {
     "bad-argument": (400, "The request is invalid"),
     "malformed-request": (400, "This is not an HTTP request"),
     "bad-token": (401, "A bearer token is required"),
+    "access-denied": (403, "The access token does not allow this"),
     "key-absent": (404, "There is no such key"),
     "not-representable": (406, "This value can't be represented in the requested format"),
     "request-too-slow": (408, "The request took too long to arrive"),
@@ -79,6 +80,7 @@ class Problem(Exception):
 def problem_of(error: errors.ReplidictError) -> Problem:
     """Return the `Problem` for an error that the dict raised."""
     kinds: dict[type[errors.ReplidictError], str] = {
+        errors.AccessDenied: "access-denied",
         errors.RemovedError: "removed",
         errors.TransactionConflict: "transaction-conflict",
         errors.DictFull: "dict-full",

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import dataclasses
 import json
 import time
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from importlib.resources import files
-from typing import Any
+from itertools import islice
+from typing import Any, NamedTuple
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -18,17 +21,19 @@ from starlette.types import Receive, Scope, Send
 from typing_extensions import override
 
 from replidict.aio.async_dict import catch_up
-from replidict.aio.watch import Watch
+from replidict.aio.watch import Watch, limit_to
 from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
-from replidict.errors import EncodingError, HistoryLost, ReplidictError
+from replidict.errors import AccessDenied, EncodingError, HistoryLost, ReplidictError
+from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.problems import Problem
 from replidict.http.requests import parameters_of
 from replidict.machine.codec import Json, to_json
-from replidict.status import LockInfo, Member
+from replidict.runtime.shares import Shares
+from replidict.status import LockInfo, Member, Status
 from replidict.version import __version__
 
 # -- event stream -----------------------------------------------------------------------------------------------------
@@ -41,7 +46,8 @@ from replidict.version import __version__
 # 2. A stream ends when the client disconnects, when there are no more events, or when the server shuts down.
 # 3. Open streams don't occupy any threads.
 # 4. The number of open streams is limited. A stream counts as open as soon as its request is accepted, even before its
-#    first event is sent, so simultaneous requests can't exceed the limit.
+#    first event is sent, so simultaneous requests can't exceed the limit. An access token gets only a share.
+# 5. A stream ends with the event `access-denied` within two seconds after its caller's token has ended.
 
 
 STREAM = "replidict.stream"
@@ -69,6 +75,10 @@ class EventStream(StreamingResponse):
             await self._events.aclose()
 
 
+def _denied(error: AccessDenied) -> str:
+    return f"event: access-denied\ndata: {json.dumps(str(error))}\n\n"
+
+
 # -- watch events -----------------------------------------------------------------------------------------------------
 #
 # GET /watch: sends changes to the dict as server-sent events, for `EventSource` in browsers and `curl -N`.
@@ -88,13 +98,16 @@ MAX_WATCHES = 100
 HEARTBEAT_SECONDS = 10.0
 """How often to send a heartbeat while there are no changes, in seconds. A heartbeat is a comment in the stream."""
 
+CHECK_SECONDS = 1.0
+"""How often a stream without changes checks that its caller's access token is still valid, in seconds."""
+
 
 class Watches:
     """The endpoint `/watch`. Counts its open streams."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
-        self._open = 0
+        self._open = Shares()
 
     async def watch(self, request: Request) -> Response:
         """GET /watch."""
@@ -105,22 +118,29 @@ class Watches:
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
-        if self._open >= MAX_WATCHES:
-            raise Problem("busy", f"{MAX_WATCHES} clients watch this node, its maximum: try another node")
-        revision = None if after is None else int(after)
-        events = self._events(self._dict.aio.watch(prefix=parameters.get("prefix", ""), after=revision))
-        self._open += 1
-        return EventStream(events, self._ended)
+        caller, prefix = caller_of(request), parameters.get("prefix", "")
+        watch = self._dict.aio.watch(prefix=prefix, after=None if after is None else int(after))
+        if not self._open.take(caller.token_id, MAX_WATCHES):
+            watch.close()
+            raise Problem("busy", f"{self._open.total} clients watch this node, and it takes no more: try another node")
+        if (visible := caller.visible(prefix)) != [prefix]:
+            limit_to(watch, visible)
+        return EventStream(self._events(watch, caller), partial(self._open.give_back, caller.token_id))
 
-    def _ended(self) -> None:
-        self._open -= 1
+    async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> Change[str, Any] | None:
+        deadline = time.monotonic() + seconds
+        while True:
+            change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
+            await caller.check_valid()
+            if change is not None or (seconds := deadline - time.monotonic()) <= 0:
+                return change
 
-    async def _events(self, watch: Watch[str, Any]) -> AsyncGenerator[str]:
+    async def _events(self, watch: Watch[str, Any], caller: Caller) -> AsyncGenerator[str]:
         last_id = -1
         try:
             async with watch:
                 while True:
-                    change = await watch.next(0 if last_id < 0 else HEARTBEAT_SECONDS)
+                    change = await self._next(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
                     if change is not None:
                         yield f"id: {change.revision}\ndata: {_data(change)}\n\n"
                     else:  # a heartbeat, with an id if the revision has changed (rule 1)
@@ -130,6 +150,8 @@ class Watches:
             yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
         except EncodingError as error:
             yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
+        except AccessDenied as error:
+            yield _denied(error)
         except ReplidictError:
             yield ": this node has stopped\n\n"
 
@@ -189,15 +211,41 @@ MAX_QUEUES, MAX_FAILED, MAX_FAILED_PER_QUEUE = 200, 50, 10
 """The maximum number of queues that the page lists, and of failed jobs: in total, and of one queue."""
 
 
+class _Page(NamedTuple):
+    """The data of the status page at one moment, before it is limited to what a caller may see."""
+
+    status: Status
+    members: tuple[Member, ...]
+    locks: tuple[LockInfo, ...]
+    queues: dict[str, JobCounts]
+    failed_jobs: list[dict[str, Any]]
+    for_everybody: dict[str, object]
+
+    def event_for(self, caller: Caller) -> str:
+        """Return the data as one event."""
+        queues = {prefix: counts for prefix, counts in self.queues.items() if caller.sees_queue(prefix)}
+        shown = {
+            **self.for_everybody,
+            "status": dataclasses.asdict(caller.shown(self.status)),
+            "members": [dataclasses.asdict(caller.shown(member)) for member in self.members],
+            "locks": [dataclasses.asdict(lock) for lock in islice(filter(caller.sees_lock, self.locks), MAX_LOCKS)],
+            "queues": [{"prefix": prefix, **queues[prefix]._asdict()} for prefix in islice(queues, MAX_QUEUES)],
+            "queue_count": len(queues),
+            "failed_jobs": [job for job in self.failed_jobs if job["prefix"] in queues],
+            "failed_job_count": sum(counts.failed for counts in queues.values()),
+        }
+        return f"data: {to_json(shown)}\n\n"
+
+
 class Live:
     """The endpoint `/live`."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
         self.bulkhead = Bulkhead("page", 2, 2)
-        self._open = 0
+        self._open = Shares()
         self._tasks: list[asyncio.Task[None]] = []
-        self._next: asyncio.Future[str]
+        self._next: asyncio.Future[_Page | None]
         self._members: tuple[Member, ...] = ()
 
     async def live(self, request: Request) -> Response:
@@ -205,23 +253,32 @@ class Live:
         parameters_of(request, set())
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
-        if self._open >= MAX_PAGES:
-            raise Problem("busy", f"{MAX_PAGES} pages are connected to this node, its maximum: try another node")
-        self._open += 1
-        if self._open == 1:
+        caller = caller_of(request)
+        if not self._open.take(caller.token_id, MAX_PAGES):
+            raise Problem("busy", f"{self._open.total} pages are connected, and this node takes no more: try another")
+        if self._open.total == 1:
             self._next = asyncio.get_running_loop().create_future()
-            self._tasks = [asyncio.ensure_future(self._poll_members()), asyncio.ensure_future(self._poll_node())]
-        return EventStream(self._events(), self._ended)
+            polls = self._poll_members(), self._poll_node()  # they act for no caller, so they get a new context
+            self._tasks = [asyncio.create_task(poll, context=contextvars.Context()) for poll in polls]
+        return EventStream(self._events(caller), partial(self._ended, caller))
 
-    def _ended(self) -> None:
-        self._open -= 1
-        if self._open == 0:
+    def _ended(self, caller: Caller) -> None:
+        self._open.give_back(caller.token_id)
+        if self._open.total == 0:
             for task in self._tasks:
                 task.cancel()
 
-    async def _events(self) -> AsyncGenerator[str]:
-        while True:
-            yield await asyncio.shield(self._next)
+    async def _events(self, caller: Caller) -> AsyncGenerator[str]:
+        try:
+            while True:
+                page = await asyncio.shield(self._next)
+                await caller.check_valid()
+                if page is not None:
+                    yield page.event_for(caller)
+        except AccessDenied as error:
+            yield _denied(error)
+        except ReplidictError:  # the token can't be checked
+            yield ": this node has stopped\n\n"
 
     async def _poll_members(self) -> None:
         while True:
@@ -229,10 +286,10 @@ class Live:
             await asyncio.sleep(EVERY)
 
     async def _poll_node(self) -> None:
-        text = ""
+        page: _Page | None = None
         while True:
-            text = await self._or(text, self._describe)
-            self._next.set_result(text)
+            page = await self._or(page, self._describe)
+            self._next.set_result(page)
             self._next = asyncio.get_running_loop().create_future()
             await self._wait_for_change()
 
@@ -251,28 +308,23 @@ class Live:
             return await self.bulkhead.run(call, WITHIN)
         return before
 
-    def _describe(self) -> str:
-        """Return the data of the status page as one event."""
+    def _describe(self) -> _Page:
         locks: tuple[LockInfo, ...] = ()
         with contextlib.suppress(ReplidictError):  # if the node has stopped, the status below says so
-            locks = core_of(self._dict).lock_infos(seconds=READ_WITHIN)[:MAX_LOCKS]
-        shown = {
+            locks = core_of(self._dict).lock_infos(seconds=READ_WITHIN)
+        for_everybody = {
             "now": time.time(),
             "release": __version__,
-            "status": dataclasses.asdict(self._dict.status()),
-            "members": [dataclasses.asdict(member) for member in self._members],
-            "locks": [dataclasses.asdict(lock) for lock in locks],
-            **self._describe_queues(),
             "runs_node": runs_node(self._dict),
             "recent": dataclasses.asdict(recent_of(self._dict)),
             "disk_bytes": disk_bytes_of(self._dict),
         }
-        return f"data: {to_json(shown)}\n\n"
+        return _Page(self._dict.status(), self._members, locks, *self._describe_queues(), for_everybody)
 
-    def _describe_queues(self) -> dict[str, object]:
+    def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:
         """Return the counts of the queues, and the oldest failed jobs. The values of the jobs are left out."""
         queues: dict[str, JobCounts] = {}
-        failed: list[dict[str, object]] = []
+        failed: list[dict[str, Any]] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
             queues = self._dict.queues(timeout=READ_WITHIN)
             for prefix, counts in queues.items():
@@ -281,12 +333,7 @@ class Live:
                         {"prefix": prefix, "number": job.number, "attempts": job.attempts, "error": job.error}
                         for job in failed_jobs_of(self._dict, prefix, limit, READ_WITHIN)
                     ]
-        return {
-            "queues": [{"prefix": prefix, **queues[prefix]._asdict()} for prefix in list(queues)[:MAX_QUEUES]],
-            "queue_count": len(queues),
-            "failed_jobs": failed,
-            "failed_job_count": sum(counts.failed for counts in queues.values()),
-        }
+        return queues, failed
 
 
 # -- static files -----------------------------------------------------------------------------------------------------
@@ -298,9 +345,6 @@ class Live:
 # 1. The Content-Security-Policy lets the page load files only from this server, and forbids inline scripts.
 # 2. The files contain no data, so a browser can load them without a token. The page then asks the user for the token.
 
-
-FOLDER = "/page/"
-"""The path under which the files are served."""
 
 _TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _POLICY = (
@@ -340,8 +384,3 @@ class StatusPage:
 
     def _file(self, name: str) -> Response:
         return Response(self._files[name], headers=_HEADERS, media_type=_TYPES[name.rpartition(".")[2]])
-
-
-def is_page(path: str) -> bool:
-    """Whether this path belongs to the status page."""
-    return path == "/" or path.startswith(FOLDER)

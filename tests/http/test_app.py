@@ -499,7 +499,7 @@ def test_without_a_quorum(tmp_path: Path) -> None:
 def test_every_error_has_its_answer() -> None:
     """Every public error has a response. Retry-After is sent only with errors that a retry may solve."""
     names = {
-        "DictFull": "dict-full", "DiskFull": "disk-full",
+        "DictFull": "dict-full", "DiskFull": "disk-full", "AccessDenied": "access-denied",
         "NotCommitted": "not-committed", "RemovedError": "removed", "OutcomeUnknown": "outcome-unknown",
         "ReadTimeout": "read-timeout", "ClosedError": "closed", "StorageError": "storage",
         "EncodingError": "bad-argument", "DecodingError": "undecodable", "SecurityError": "internal",

@@ -133,7 +133,7 @@ def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(streams, "GLANCE", 0.01)
     describe = Live._describe
 
-    def counted(self: Live) -> str:
+    def counted(self: Live) -> object:
         looked.append(self)
         return describe(self)
 

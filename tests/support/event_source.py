@@ -53,10 +53,12 @@ class EventSource(Stream):
         path: str = "/watch",
         host: str = "127.0.0.1",
         timeout: float = 60,
+        token: str | None = None,
     ) -> None:
         self.socket = socket.create_connection((host, port), timeout)
         self._file = self.socket.makefile("rb")
         header = "" if last_id is None else f"Last-Event-ID: {last_id}\r\n"
+        header += "" if token is None else f"Authorization: Bearer {token}\r\n"
         self.socket.sendall(f"GET {path}{query} HTTP/1.1\r\nHost: localhost\r\n{header}\r\n".encode())
         try:
             status, *headers = [line.decode().rstrip() for line in iter(self._head_line, b"\r\n")]

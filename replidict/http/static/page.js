@@ -197,7 +197,7 @@ function locks({locks: held, status, now}) {
   fillTable(byId("locks"), rows);
   show(byId("locks"), rows.length > 0);
   show(byId("locks-none"), rows.length === 0);
-  setText(byId("locks-count"), status.locks > rows.length ? `the first ${rows.length} of ${count(status.locks)}` : "");
+  setText(byId("locks-count"), status.locks > rows.length ? `${rows.length} of ${count(status.locks)}` : "");
 }
 
 function queues({queues: shown, queue_count: total}) {

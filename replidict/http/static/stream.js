@@ -67,6 +67,7 @@ async function* events(body) {
     const blocks = (rest + value).split("\n\n");
     rest = blocks.pop();
     for (const block of blocks) {
+      if (block.startsWith("event: access-denied")) throw new Unauthorized();
       const lines = block.split("\n").filter((line) => line.startsWith("data: "));
       if (lines.length) yield lines.map((line) => line.slice(6)).join("\n");
     }

@@ -1,0 +1,204 @@
+"""Decides which requests are answered, and what their callers may see.
+
+Rules:
+
+1. If the server has a token, every request must include it or an access token of the cluster (RFC 6750). The exceptions
+   are the two health checks, which reveal no data, and the files of the status page, because a browser sends no token
+   when it opens a page.
+2. If the server has no token, a request is refused if its Host header is not a loopback name. Otherwise a website could
+   read the dict through a browser on this machine (DNS rebinding). Programs on other machines can still send a loopback
+   name, so without a token `replidict serve` listens only on loopback.
+3. Tokens are compared in constant time. No token appears in a response or a log line.
+4. An access token may use only `TOKEN_ROUTES`, whose endpoints ask the request's `Caller`. The state machine checks its
+   writes again. What was read for it is sent only if the token was still valid after the read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from typing import Any
+
+from starlette.datastructures import Headers
+from starlette.requests import Request
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from replidict.aio.async_dict import find_token
+from replidict.api.internals import acting_for, core_of
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.errors import AccessDenied, ReplidictError, brief, printable
+from replidict.http.problems import Problem, problem_of
+from replidict.http.requests import path_of
+from replidict.machine.access.rights import Touch
+from replidict.machine.access.tokens import TokenRecord
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.threads import clock
+from replidict.security import is_loopback
+from replidict.status import LockInfo, Shown, without_digest
+from replidict.token_keys import parse_token
+
+PROBES = {"/healthz", "/readyz"}
+
+FOLDER = "/page/"
+"""The path under which the files of the status page are served."""
+
+TOKEN_ROUTES = {"/kv", "/kv/{key}", "/transaction", "/watch", "/live", "/status", "/members", "/locks", "/metrics"}
+
+LOOKUP_WITHIN = 5.0
+"""How long it may take to look up an access token, in seconds."""
+
+REFUSAL_LINES = 10
+"""How many refusals are logged per minute for each token."""
+
+_CALLER = "replidict.caller"
+_CHALLENGE = 'Bearer realm="replidict"'
+
+
+class Caller:
+    """Who has made a request. Without an access `token`, the caller may do everything. Keys and prefixes are those of
+    the served dict, which may be a sub-dict."""
+
+    def __init__(self, d: ReplicatedDict[Any, Any], log: LogThrottle, token: TokenRecord | None = None) -> None:
+        self._dict, self._log, self._token = d, log, token
+        self._under = core_of(d).keyspace.prefix
+        self.token_id = None if token is None else token.id
+
+    def check(self, *touches: Touch) -> None:
+        """Raise `AccessDenied`, and log that, unless the caller may do all of this."""
+        if self._token is not None:
+            try:
+                self._token.access.check(*touches)
+            except AccessDenied as error:
+                subject = f"the token {self._token.access.name!r}"
+                self._log.log(subject, clock(), f"refused: {printable(str(error))}", most=REFUSAL_LINES)
+                raise
+
+    def check_key(self, key: str, writes: bool) -> None:
+        """Like `check`, for one key."""
+        self.check(Touch("key", self._under + key, writes))
+
+    async def check_valid(self) -> None:
+        """Raise `AccessDenied` if the caller's token has ended since the request began."""
+        if self._token is not None and await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN) is None:
+            raise self._token.access.ended()
+
+    def visible(self, prefix: str) -> list[str]:
+        """Return the prefixes of what the caller may read under this prefix, sorted. None begins with another."""
+        if self._token is None:
+            return [prefix]
+        return [each.removeprefix(self._under) for each in self._token.access.visible(self._under + prefix)]
+
+    def sees_queue(self, prefix: str) -> bool:
+        """Whether the caller may read a queue."""
+        return self._token is None or self._token.access.allows(Touch("entries", self._under + prefix, writes=False))
+
+    def sees_lock(self, lock: LockInfo) -> bool:
+        """Whether the caller may know of a lock."""
+        return self._token is None or self._token.access.allows(Touch("lock", lock.name, writes=False))
+
+    def shown(self, found: Shown) -> Shown:
+        """Return a status or a member as the caller may see it."""
+        return found if self._token is None else without_digest(found)
+
+
+def caller_of(request: Request) -> Caller:
+    """Return the caller of a request that `Guard` has let through."""
+    caller: Caller = request.scope[_CALLER]
+    return caller
+
+
+class Guard:
+    """ASGI middleware that lets only authorized requests through."""
+
+    def __init__(self, app: ASGIApp, d: ReplicatedDict[Any, Any], token: str | None) -> None:
+        self._app, self._dict = app, d
+        self._token = None if token is None else token.encode()
+        self._log = LogThrottle("HTTP")
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass an authorized request on to the application, and refuse any other."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        started = False
+
+        async def noting(message: Message) -> None:
+            nonlocal started
+            started = True
+            await send(message)
+
+        try:
+            await self._serve(scope, receive, noting)
+        # The server cancels the requests that are still in progress when its shutdown timeout expires. If a request was
+        # writing, `_written` raises `OutcomeUnknown` instead.
+        except asyncio.CancelledError:
+            if not started:
+                await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            caller = scope[_CALLER] = Caller(self._dict, self._log, await self._authenticate(scope))
+            if route_of(path := path_of(scope)) not in TOKEN_ROUTES:
+                caller.check(Touch("cluster", f"use the path {brief(path)}"))
+        except (Problem, ReplidictError) as error:
+            await (error if isinstance(error, Problem) else problem_of(error)).response()(scope, receive, send)
+            return
+        before = acting_for.set(caller.token_id)
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            acting_for.reset(before)
+
+    async def _authenticate(self, scope: Scope) -> TokenRecord | None:
+        """Return the access token of a request, or None if it needs none. Raises `Problem` if it is refused."""
+        headers = Headers(scope=scope)
+        if self._token is None:
+            host = headers.get("Host")
+            if host is None or is_loopback(_name(host)):
+                return None
+            why = f"{host[:80]} is not this machine's loopback address; without a token nothing else is answered"
+            raise Problem("not-loopback", why)
+        path = path_of(scope)
+        if path in PROBES or path == "/" or path.startswith(FOLDER):
+            return None
+        scheme, _, shown = headers.get("Authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            raise Problem("bad-token", "send it as: Authorization: Bearer TOKEN", {"WWW-Authenticate": _CHALLENGE})
+        if hmac.compare_digest(shown.strip().encode("latin-1"), self._token):
+            return None
+        return await self._access_token(shown)
+
+    async def _access_token(self, text: str) -> TokenRecord:
+        try:
+            token = parse_token(text)
+        except ValueError:
+            raise _wrong("this token is wrong") from None
+        try:
+            found = await find_token(self._dict.aio, token.id, LOOKUP_WITHIN)
+            # If this copy doesn't know the token, it may merely lag behind its creation.
+            found = found or await find_token(self._dict.aio, token.id, LOOKUP_WITHIN, linearizable=True)
+        except AccessDenied:
+            raise _wrong("this server can't check access tokens, because it has connected with one itself") from None
+        if found is None or not token.matches(found.verifier):
+            raise _wrong("this token is wrong, was revoked or has expired")
+        return found
+
+
+def _wrong(why: str) -> Problem:
+    return Problem("bad-token", why, {"WWW-Authenticate": f'{_CHALLENGE}, error="invalid_token"'})
+
+
+def route_of(path: str) -> str:
+    """Return a path with a placeholder for its key or its file, if it has one."""
+    for folder, route in (("/kv/", "/kv/{key}"), (FOLDER, "/page/{file}")):
+        if path.startswith(folder):
+            return route
+    return path
+
+
+def _name(host: str) -> str:
+    """Return the host name from a Host header, without the port and the brackets of an IPv6 address."""
+    name, colon, port = host.rpartition(":")
+    if not colon or not (port.isdigit() or not port):
+        name = host
+    return name.removeprefix("[").removesuffix("]")

@@ -1,0 +1,179 @@
+"""The HTTP API with the cluster's access tokens."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack
+
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.copy.calls import Prepared
+from replidict.http import access, streams
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from tests.support.clusters import QUICK, alone
+from tests.support.event_source import EventSource
+from tests.support.http import assert_problem, client_of, serving
+from tests.support.two_programs import HIDDEN, READABLE, filled, node_and_token, of_others
+
+OWN = "the-token-of-the-port"
+
+
+def transaction(key, compared="flags/absent"):
+    operations = [{"op": "set", "key": "app/first", "value": 1}, {"op": "increment", "key": key}]
+    return json.dumps({"compare": [{"key": compared, "absent": True}], "operations": operations})
+
+
+ROUTES = {
+    "/": [("GET /", 200)],
+    "/page/{name}": [("GET /page/page.js", 200)],
+    "/healthz": [("GET /healthz", 200)],
+    "/readyz": [("GET /readyz", 200)],
+    "/status": [("GET /status", 200)],
+    "/members": [("GET /members", 200)],
+    "/locks": [("GET /locks", 200)],
+    "/metrics": [("GET /metrics", 200)],
+    "/kv": [("GET /kv", 200), ("GET /kv?prefix=b/", 200)],
+    "/kv/{key}": [
+        *((f"{method} /kv/flags/beta", 200) for method in ("GET", "HEAD")),
+        *((f"{method} /kv/other/{key}", 403) for method in ("GET", "HEAD", "PUT") for key in ("key", "absent")),
+        *((line, 403) for line in ("PUT /kv/flags/beta", "DELETE /kv/flags/beta", "POST /kv/flags/n?increment=1")),
+        ("PUT /kv/app/new?ttl=600 value", 204),
+        ("DELETE /kv/app/new", 204),
+        ("POST /kv/app/number?increment=1", 200),
+    ],
+    "/transaction": [
+        (f"POST /transaction {transaction('other/number')}", 403),
+        (f"POST /transaction {transaction('app/number', 'other/key')}", 403),
+        (f"POST /transaction {transaction('app/number')}", 200),
+        ("DELETE /kv/app/first", 204),
+    ],
+    "/watch": [("HEAD /watch", 200)],  # the streams have a test of their own
+    "/live": [("HEAD /live", 200)],
+}
+
+
+def bearer(token):
+    return {"Authorization": f"Bearer {token}"}
+
+
+@pytest.fixture(params=["embedded", "attached", "connected", "connected-none"])
+def both(tmp_path, request):
+    with alone(tmp_path, request.param, options=QUICK, timeout=60) as d, filled(d) as token:
+        yield d, token
+
+
+def test_every_route_inside_and_outside_the_prefixes(both, caplog):
+    """What the token covers works, and shows nothing else. The rest gets 403, is logged, and changes nothing."""
+    d, token = both
+    before = of_others(d)
+    with client_of(d, token=OWN) as client:
+        assert {route.path_format for route in client.app.routes} == ROUTES.keys()
+        client.headers |= bearer(token)
+        for line, status in (case for cases in ROUTES.values() for case in cases):
+            method, path, *body = line.split(" ", 2)
+            response = client.request(method, path, content="".join(body))
+            assert response.status_code == status, (line, response.text)
+            assert HIDDEN not in response.text or path.startswith("/page") or path == "/", line
+            if status == 403 and method != "HEAD":
+                assert "the token 'app' may not" in assert_problem(response, "access-denied")
+        assert client.get("/kv?limit=3").json() == {"keys": READABLE[:3], "next": READABLE[2]}
+        assert client.get(f"/kv?after={READABLE[2]}").json() == {"keys": READABLE[3:], "next": None}
+        assert [lock["name"] for lock in client.get("/locks").json()["locks"]] == ["app/lock"]
+        assert client.get("/kv/other/key", headers=bearer(OWN)).text == HIDDEN
+        assert of_others(d) == before
+        forged = token[:-1] + "01"[token[-1] == "0"]
+        assert_problem(client.get("/kv", headers=bearer(forged)), "bad-token")
+        d.revoke_token("app")
+        assert "revoked" in assert_problem(client.get("/kv"), "bad-token")
+    assert "refused: the token 'app' may not" in caplog.text and token[-64:] not in caplog.text
+
+
+def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monkeypatch):
+    """A value of another program that can't be decoded doesn't disturb them either."""
+    monkeypatch.setattr(streams, "EVERY", 0.05)
+    monkeypatch.setattr(streams, "CHECK_SECONDS", 0.05)
+    d, token = both
+    with serving(d, token=OWN) as (port, _), ExitStack() as stack:
+        watch, idle, live, own = (
+            stack.enter_context(EventSource(port, query, path=path, token=shown))
+            for path, query, shown in [
+                ("/watch", f"?after={d.set('other/number', 2)}", token),
+                ("/watch", "?prefix=other/", token),
+                ("/live", "", token),
+                ("/live", "", OWN),
+            ]
+        )
+        d._core.run(lambda waiter: waiter.write(Prepared(cmd.Put(encode_key("other/key"), b"\xc1"), 1), 60))
+        d.update({"other/number": 3, "flags/beta": False})
+        assert [event["key"] for event in watch.message()["events"]] == ["flags/beta"]
+        while not (page := live.message())["locks"] or not page["queues"]:
+            pass
+        assert HIDDEN not in json.dumps(page) and not page["status"]["digest"]
+        assert (page["queue_count"], page["failed_job_count"], len(page["locks"])) == (1, 0, 1)
+        while not own.message()["failed_jobs"]:
+            pass
+        d.revoke_token("app")
+        d["app/key"] = "later"
+        for stream in (watch, idle):
+            assert [name for name, _ in iter(stream.event, None)] == ["access-denied"]
+        assert list(iter(live.event, None))[-1][0] == "access-denied"
+
+
+def test_a_write_behind_the_revocation_is_refused(d):
+    """The token was valid when the request began, but the state machine has the last word."""
+    token = d.create_token("app", write="app/")
+
+    def body():
+        d.revoke_token("app")
+        yield b"late"
+
+    with client_of(d, token=OWN) as client:
+        assert_problem(client.put("/kv/app/key", content=body(), headers=bearer(token)), "access-denied")
+    assert "app/key" not in d
+
+
+def test_a_sub_dict_is_checked_by_its_full_keys(d):
+    """A token's prefixes mean the same wherever it is used."""
+    d.update({"site/app/key": 1, "site/other": 2, "app/key": 3})
+    with client_of(d.sub("site/"), token=OWN) as client:
+        client.headers |= bearer(d.create_token("app", write=["site/app/", "other"]))
+        assert client.get("/kv").json()["keys"] == ["app/key"]
+        assert [client.get(f"/kv/{key}").status_code for key in ("app/key", "other")] == [200, 403]
+
+
+def test_a_route_that_declares_nothing_is_refused(d, monkeypatch):
+    """Forgetting a declaration opens nothing."""
+    monkeypatch.setattr(access, "TOKEN_ROUTES", set())
+    with client_of(d, token=OWN) as client:
+        assert_problem(client.get("/status", headers=bearer(d.create_token("all", write=""))), "access-denied")
+
+
+def test_a_port_without_a_token_is_not_restricted(d):
+    """Its callers could simply leave the token out."""
+    with client_of(d) as client:
+        assert client.put("/kv/key", headers=bearer(d.create_token("nothing"))).status_code == 204
+
+
+def test_an_app_whose_dict_has_a_token(tmp_path):
+    """Its callers get 403 outside that token's prefixes. It can't check other access tokens, and says so."""
+    with (
+        node_and_token(tmp_path) as (node, token),
+        ReplicatedDict.connect(node.status().address, token=token) as d,
+        client_of(d, token=OWN) as client,
+    ):
+        assert client.get("/kv", headers=bearer(OWN)).json()["keys"] == READABLE
+        assert_problem(client.get("/kv/other/key", headers=bearer(OWN)), "access-denied")
+        assert "can't check" in assert_problem(client.get("/kv", headers=bearer(token)), "bad-token")
+
+
+@pytest.mark.parametrize("path", ["/watch", "/live"])
+def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
+    """Another token, and the port's own, still get one."""
+    monkeypatch.setattr(streams, "MAX_WATCHES", 4)
+    monkeypatch.setattr(streams, "MAX_PAGES", 4)
+    tokens = [d.create_token("greedy")] * 3 + [d.create_token("other"), OWN]
+    with serving(d, token=OWN) as (port, _), ExitStack() as stack:
+        opened = [stack.enter_context(EventSource(port, path=path, token=token)) for token in tokens]
+        assert [stream.status for stream in opened] == [200, 200, 503, 200, 200]
