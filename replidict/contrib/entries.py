@@ -24,8 +24,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from replidict import DictFull, NotCommitted, ReadTimeout, ReplicatedDict, Transaction
-from replidict.api.for_adapters import Found, Lookup
-from replidict.contrib.keys import DIGESTS, fitted
+from replidict.api.for_adapters import Found, Lookup, fits
+from replidict.contrib.keys import DIGEST_LENGTH, digest
 
 DEADLINES = "replidict.expires/"
 """The prefix of the deadlines. The entry's key follows it."""
@@ -52,7 +52,7 @@ def _deadline(ttl: float) -> int:
 
 def copy_for(prefix: str, linearizable: bool) -> list[str]:
     """Return what an adapter copies by default. A linearizable read takes a round trip anyway, so it needs nothing."""
-    return [] if linearizable else [prefix, DEADLINES + prefix, DEADLINES + DIGESTS]
+    return [] if linearizable else [prefix, DEADLINES + prefix]
 
 
 def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
@@ -152,8 +152,11 @@ class TimedEntries:
         self.d, self._timeout = d, timeout
 
     def deadline_key(self, key: str) -> str:
-        """Return the key under which an entry's deadline is stored."""
-        return fitted(self.d, DEADLINES, key)
+        """Return the key under which an entry's deadline is stored. If that would be too long, only its end is
+        replaced with a digest, so that it still has the prefix that a token or a copy covers."""
+        if len(key.encode(errors="surrogatepass")) <= DIGEST_LENGTH or fits(self.d, DEADLINES + key):
+            return DEADLINES + key
+        return DEADLINES + key[: -len(DEADLINES) - DIGEST_LENGTH] + digest(key)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 

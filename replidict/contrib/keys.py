@@ -9,13 +9,10 @@ from typing import Any
 from replidict import ReplicatedDict
 from replidict.api.for_adapters import fits
 
-DIGESTS = "sha256:"
-"""What each digest begins with."""
-
 
 def digest(name: str) -> str:
     """Return a short, unique replacement for a name that is too long."""
-    return DIGESTS + hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
+    return "sha256:" + hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 
 
 DIGEST_LENGTH = len(digest(""))

@@ -1,5 +1,5 @@
 """Opens the dict for adapters that are configured with a directory, or with the addresses to connect to. Within a
-process, all adapters with the same directory or the same addresses share one dict.
+process, all adapters with the same directory, or with the same addresses and token, share one dict.
 
 A shared dict copies what any of its adapters needs. If an adapter is created later and needs more, its first call
 replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end. A
@@ -20,7 +20,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from inspect import signature
@@ -29,6 +29,7 @@ from typing import Any
 from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict, ReplidictError
 from replidict.api.for_adapters import prefixes_to_copy
 from replidict.contrib.entries import copy_for
+from replidict.contrib.keys import digest
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
@@ -45,21 +46,27 @@ REPLACEMENTS = 3
 """How often a dict is replaced at most. Its last replacement copies everything."""
 
 
+_Key = tuple[str, str]
+"""A place, and the digest of the token."""
+
+
 @dataclass(frozen=True)
 class Source:
     """How an adapter opens its dict."""
 
     place: str
     """The directory or the addresses."""
-    arguments: dict[str, Any]
-    """The arguments for `open_dict`, except `copy`."""
+    arguments: dict[str, Any] = field(repr=False)
+    """The arguments for `open_dict`, except `copy`. They include the credentials."""
     prefixes: tuple[str, ...]
     """What to copy. The empty prefix stands for everything."""
+    key: _Key
+    """Sources with the same key share a dict."""
 
 
-_opened: dict[str, tuple[Source, ReplicatedDict[str, Any]]] = {}
-_needed: dict[str, set[str]] = {}  # the prefixes of all adapters, by place
-_replacements = Counter[str]()  # by place
+_opened: dict[_Key, tuple[Source, ReplicatedDict[str, Any]]] = {}
+_needed: dict[_Key, set[str]] = {}  # the prefixes of all adapters that share a dict
+_replacements = Counter[_Key]()
 _replaced: dict[threading.Timer, ReplicatedDict[str, Any]] = {}  # until each timer has closed its dict
 _opening = threading.RLock()
 _stopped: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
@@ -69,6 +76,7 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
     """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`.
     An embedded node has all keys, whatever `copy` says."""
     if connect is None:
+        _refuse_token(arguments)
         if not arguments.get("share"):
             prefixes_to_copy(arguments.pop("copy", True))  # still refuse an invalid value
         return ReplicatedDict(**arguments)
@@ -77,6 +85,11 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
     d: ReplicatedDict[str, Any] = ReplicatedDict.connect(_listed(connect), **arguments)
     d.on_stop(partial(_note_stop, weakref.ref(d)))  # a strong reference would keep the dict open
     return d
+
+
+def _refuse_token(arguments: Mapping[str, Any]) -> None:
+    if "token" in arguments:
+        raise TypeError("token= goes with connect=: a process that opens a directory has access to all keys")
 
 
 def _note_stop(reference: weakref.ref[ReplicatedDict[str, Any]], error: ReplidictError) -> None:
@@ -115,19 +128,21 @@ def completed(
         arguments = {"connect": _listed(connect), **bound.kwargs}
         place = ",".join(map(str, arguments["connect"]))
     else:
+        _refuse_token(arguments)
         place = os.path.realpath(expand_home(path or ""))
         bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
         bound.apply_defaults()
         arguments = bound.arguments
     del arguments["copy"]
-    source = Source(place, arguments, ("",) if prefixes is None or not arguments.get("share", True) else prefixes)
-    _needed.setdefault(place, set()).update(source.prefixes)
+    copied = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
+    source = Source(place, arguments, copied, (place, digest(str(arguments.get("token")))))
+    _needed.setdefault(source.key, set()).update(source.prefixes)
     return source
 
 
 def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
     """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
-    if (found := _opened.get(source.place)) is None or must_reconnect(found[1]):
+    if (found := _opened.get(source.key)) is None or must_reconnect(found[1]):
         return None
     (present, d), arguments = found, source.arguments
     if present.arguments is not arguments and present.arguments != arguments:
@@ -165,21 +180,21 @@ def _timeout_of(source: Source) -> float:
 
 def _open(source: Source) -> ReplicatedDict[str, Any]:
     """Open a dict that copies what all its adapters need. If that fails, a dict that works stays in use."""
-    old = _opened[source.place][1] if source.place in _opened else None
+    old = _opened[source.key][1] if source.key in _opened else None
     if old is not None and must_reconnect(old):
-        _opened.pop(source.place)[1].close()
+        _opened.pop(source.key)[1].close()
         old = None
-    needed = _needed.setdefault(source.place, set())
+    needed = _needed.setdefault(source.key, set())
     needed.update(source.prefixes)
-    is_last = _replacements[source.place] + (old is not None) >= REPLACEMENTS
+    is_last = _replacements[source.key] + (old is not None) >= REPLACEMENTS
     source = replace(source, prefixes=("",) if is_last else tuple(needed))
     d = open_dict(**source.arguments, copy=source.prefixes)
     if old is not None:
         with suppress(ReplidictError):
             d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
         _close_later(old, GRACE * _timeout_of(source))
-        _replacements[source.place] += 1
-    _opened[source.place] = source, d
+        _replacements[source.key] += 1
+    _opened[source.key] = source, d
     return d
 
 

@@ -49,6 +49,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     connect: str | list[str] | None = None
     secret: str | list[str] | None = None
     secret_file: str | list[str] | None = None
+    token: str | None = None
+    token_file: str | None = None
     tls: _Certificates | None = None
     insecure: bool = False
     copy: bool | str | list[str] | None = None
@@ -57,7 +59,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     @classmethod
     def parse(cls, section: object) -> Section:
         """Convert the section, as Patroni has read it. Raises `ValueError` for an unknown setting or a wrong type. The
-        message contains no value, which might be the secret."""
+        message contains no value, which might be the secret or a token."""
         if isinstance(section, dict):
             section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
         try:
@@ -81,7 +83,9 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             for address in addresses:
                 if not re.fullmatch(r"\S+:\d{1,5}", address):
                     raise ValueError(f"{address!r} is not an address: write it as host:port")
-            return {"connect": addresses, **self._common()}
+            return {"connect": addresses, **self._common(), "token": self._token()}
+        if self._token() is not None:
+            raise ValueError("a token is for a client with `connect`: a member needs `secret_file` or `tls`")
         if not (self.data_dir and self.address):
             raise ValueError("give `data_dir` and `address` to run a member, or `connect` to use other machines")
         if not {"peers", "discover", "join"} & member.keys():
@@ -102,6 +106,11 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
                 ReplicatedDict(**arguments).close()
         for path in (self.tls.cert, self.tls.key, self.tls.ca) if self.tls else ():
             _read(path, "tls")
+
+    def _token(self) -> str | bytes | None:
+        if self.token is not None and self.token_file is not None:
+            raise ValueError("give either `token` or `token_file`, not both")
+        return self.token if self.token_file is None else _read(self.token_file, "token_file")
 
     def _common(self) -> dict[str, Any]:
         """Return the arguments that both members and clients take."""

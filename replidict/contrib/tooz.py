@@ -104,7 +104,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
             arguments["copy"] = copy
         arguments.setdefault("copy", [GROUPS, MEMBERS])
         self._ttl = float(arguments.pop("timeout", TTL))
-        self._host, self._path, self._arguments = parsed_url.netloc, parsed_url.path, arguments
+        host = parsed_url.netloc.rpartition("@")[2]  # an error shows it, so leave out any credentials
+        self._host, self._path, self._arguments = host, parsed_url.path, arguments
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
         """Keeps the held locks alive, because a lock is released when it is garbage-collected."""

@@ -76,8 +76,7 @@ def copied(make, **arguments):
 def test_what_each_adapter_copies(node, address):
     for prefix, make in CACHES.items():
         assert copied(make, connect=address) == ()
-        deadlines = {f"replidict.expires/{prefix}", "replidict.expires/sha256:"}
-        assert set(copied(make, connect=address, linearizable=False)) == {prefix, *deadlines}
+        assert set(copied(make, connect=address, linearizable=False)) == {prefix, f"replidict.expires/{prefix}"}
     for prefixes, make in OTHERS.items():
         assert copied(make, connect=address) == prefixes
 
