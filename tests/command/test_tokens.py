@@ -56,12 +56,13 @@ COMMANDS = {
     "remove": Lines(refused=("127.0.0.1:1",)),
     "transfer": Lines(refused=("",)),
     "backup": Lines(refused=("backup",)),
+    "revert": Lines(("n0 --at 1 --prefix app/key",), ("n0 --at 1 --prefix other/",)),
     "bench": Lines(refused=("--seconds 0.1 --connections 1",)),
     "token create": Lines(refused=("more --write app/",)),
     "token list": Lines(refused=("",)),
     "token revoke": Lines(refused=("app",)),
 }
-WITHOUT_A_NODE = {"serve", "restore", "recover", "inspect"}
+WITHOUT_A_NODE = {"serve", "history", "restore", "recover", "inspect"}
 
 
 @pytest.fixture
