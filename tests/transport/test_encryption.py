@@ -1,0 +1,311 @@
+"""A secret or a token encrypts: what somebody in between sees and can do, and how the secret is changed."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from replidict import Options, ReplicatedDict, ReplidictError, SecurityError
+from replidict.client import Client
+from replidict.protocol import client_messages as msg
+from replidict.protocol.peer_messages import AppendEntries, Entry, TimeoutNow, encode
+from replidict.security import security_for, split_address
+from replidict.testing.cluster import free_addresses
+from replidict.transport import dialing
+from replidict.transport.certificate import make_certificate
+from replidict.transport.framing import frame
+from replidict.transport.handshake import Hello, Proof
+from tests.support.clusters import QUICK, STEADY, open_member, wait_until
+from tests.support.command import out
+from tests.support.link import HIGH, LOW, End, link, refused
+from tests.support.relay import Relay
+from tests.support.wire import SECRET
+
+OLD, NEW = SECRET, "the secret that replaces it"
+
+
+def security(secret=SECRET, **more):
+    return security_for(LOW, None, secret, False, **more)
+
+
+WITH_SECRET = security()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    [address] = free_addresses(1)
+    with ReplicatedDict(
+        tmp_path_factory.mktemp("encryption") / "d", address=address, secret=SECRET, options=STEADY
+    ) as d:
+        yield d
+
+
+@pytest.fixture(scope="module", params=["secret", "token"])
+def credentials(request, node):
+    """What a client of `node` authenticates with."""
+    if request.param == "secret":
+        return WITH_SECRET
+    return security(None, token=node.create_token("relayed", write=[""]))
+
+
+# -- somebody in between ----------------------------------------------------------------------------------------------
+
+
+def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
+    """With nothing but a secret, a relay sees no key, value or credential: not between members, and not to a connected
+    program or the command, with the secret or with a token."""
+    addresses = free_addresses(2)
+    with ExitStack() as stack:
+        between = {split_address(each): stack.enter_context(Relay(each)) for each in addresses}
+        dial = dialing.dial
+        monkeypatch.setattr(dialing, "dial", lambda to: dial((to[0], split_address(between[to[1]].address))))
+        first, _ = (stack.enter_context(open_member(tmp_path, addresses, n, secret=SECRET, timeout=60)) for n in (0, 1))
+        first["hidden key"] = "hidden value"
+        token = first.create_token("program", write=["hidden"])
+        relays = [stack.enter_context(Relay(addresses[0])) for _ in range(3)]
+        for relay, given in zip(relays, ({"secret": SECRET}, {"token": token}), strict=False):
+            with ReplicatedDict.connect(relay.address, timeout=60, **given) as d:
+                assert d.get("hidden key", linearizable=True) == "hidden value"
+                d["hidden too"] = "hidden as well"
+        assert "hidden as well" in out(relays[2].address, "get", "hidden too", REPLIDICT_SECRET=SECRET)
+    for seen in (b"".join(relay.seen for relay in between.values()), *(relay.seen for relay in relays)):
+        assert len(seen) > 1000
+        assert not any(text.encode() in seen for text in ("hidden", SECRET, token[-64:]))
+
+
+def test_a_relay_that_ends_tls_is_found_out(node, credentials):
+    """The node refuses a proof that was made for another certificate, and sends none of its own."""
+    with Relay(node.status().address, ends_tls=True) as relay, pytest.raises(SecurityError, match="refuses it"):
+        Client(relay.address, security=credentials, timeout=60)
+    assert b"different secrets" in relay.seen or b"intercepts TLS" in relay.seen
+
+
+def changed(name, value):
+    at = Hello.__struct_fields__.index(name) + 1  # the tag comes first
+    return lambda fields: [*fields[:at], value, *fields[at + 1 :]]
+
+
+NO_TLS = changed("encrypts", False)
+EDITS = {
+    "neither announces TLS": (NO_TLS, NO_TLS),
+    "the caller doesn't announce TLS": (NO_TLS, list),
+    "the node doesn't announce TLS": (list, NO_TLS),
+    "both are in plain mode": (changed("mode", "plain"),) * 2,
+    "the caller's release": (changed("level", 4), list),
+    "the node's release": (list, changed("level", 4)),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_relay_can_not_change_a_hello(node, credentials, edit):
+    """The handshake fails, so two new releases can't be talked out of encrypting."""
+    with Relay(node.status().address, EDITS[edit]) as relay, pytest.raises(ReplidictError):
+        Client(relay.address, security=credentials, timeout=60)
+
+
+def test_a_recorded_connection_can_not_be_replayed(node, credentials):
+    """The node closes a connection that repeats the bytes of an earlier one, and doesn't repeat its write."""
+    address = node.status().address
+    with Relay(address) as relay, Client(relay.address, security=credentials, timeout=60) as client:
+        client.request(msg.SetRequest, b"\xa1k", b"\x01")
+    node.barrier()
+    revision, recorded = node.revision, relay.recorded[0][0]
+    hello = 4 + int.from_bytes(recorded[:4], "big")
+    with socket.create_connection(split_address(address), timeout=60) as sock, suppress(ConnectionError):
+        sock.sendall(recorded[:hello])
+        assert b"replidict" in sock.recv(65536)
+        sock.sendall(recorded[hello:])
+        while sock.recv(65536):
+            pass
+    node.barrier()
+    assert node.revision == revision
+
+
+def test_a_proof_for_the_old_release_is_useless_with_the_new():
+    """Somebody who poses as 0.4.0 gets a proof from the caller, but a node of this release doesn't take it."""
+    caller, posing = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET, old=True)
+    posing.receive(hello := caller.take())
+    caller.receive(posing.take())
+    proof = caller.take()
+    called = End(LOW, WITH_SECRET)
+    called.receive(hello)
+    called.take()
+    called.receive(proof)
+    assert (called.code, called.admitted) == ("protocol", [])
+
+
+@pytest.mark.parametrize("extra", [frame(encode(Proof(b""))), b"\x00\x00"], ids=["a frame", "part of a frame"])
+@pytest.mark.parametrize("to", ["caller", "called"])
+def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
+    """Bytes that follow a `Hello` are not taken for the beginning of the encrypted stream."""
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    called.receive(caller.take() + (extra if to == "called" else b""))
+    caller.receive(called.take() + (extra if to == "caller" else b""))
+    link(caller, called)
+    assert (caller.opened, called.opened, caller.admitted) == (0, 0, [])
+    assert (caller if to == "caller" else called).code == "protocol"
+
+
+def test_tls_mode_takes_no_member_without_tls(certificates):
+    """A node with certificates reads a plain `Hello` for the sake of tokens. Claiming its mode there doesn't help."""
+    called = End(LOW, certificates.security("tls"))
+    called.receive(frame(encode(Hello("replidict", 1, "tls", "c1", "x", HIGH, bytes(32), 5, encrypts=True))))
+    assert called.code == "mode"
+
+
+# -- release 0.4.0 ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old_calls", [True, False])
+def test_the_old_release_gets_signed_plain_text_unless_encryption_is_required(old_calls):
+    """The refusal names the option, on both sides."""
+
+    def ends(new):
+        caller, called = (WITH_SECRET, new) if old_calls else (new, WITH_SECRET)
+        return End(HIGH, caller, called=LOW, old=old_calls), End(LOW, called, old=not old_calls)
+
+    link(*(both := ends(WITH_SECRET)))
+    assert all(end.opened and end.session.is_signed and end.session.tls is None for end in both)
+    assert "require_encryption=True" in refused(*ends(security(require_encryption=True)), "mode")
+
+
+def test_plain_text_is_warned_of_once_for_each_peer(caplog):
+    """A peer that reconnects all the time doesn't fill the log."""
+    warning = security()
+    for peer in ("one", "other") * 3:
+        warning.warn_of_plain_text(peer)
+    assert caplog.text.count("signed, but not encrypted") == 2
+
+
+def test_encryption_can_not_be_required_without_credentials(tmp_path):
+    """The option is refused where it would have no effect."""
+    options = Options(require_encryption=True)
+    with pytest.raises(SecurityError, match="require_encryption=True needs secret= or tls="):
+        ReplicatedDict(tmp_path / "d", address=LOW, options=options)
+    with pytest.raises(SecurityError, match="require_encryption=True needs secret= or tls="):
+        ReplicatedDict.connect(LOW, options=options)
+
+
+# -- costs and traces -------------------------------------------------------------------------------------------------
+
+
+def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
+    """Each of these calls releases the GIL. An encrypted frame has no tag of its own."""
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    link(caller, called)
+    calls = []
+    for name in ("read", "write", "pending", "do_handshake"):
+        method = getattr(ssl.SSLObject, name)
+        monkeypatch.setattr(ssl.SSLObject, name, lambda *given, m=method: calls.append(m.__name__) or m(*given))
+    called.receive(caller.say(TimeoutNow(1)))
+    assert (calls, called.heard, called.session.is_signed) == (["write", "read"], [TimeoutNow(1)], False)
+
+
+def test_half_a_record_counts_as_part_of_a_message():
+    """On a slow link, this is how a follower knows that its leader is alive."""
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    link(caller, called)
+    sent = caller.say(AppendEntries(3, 1, 1, 1, [Entry(2, 3, bytes(5000))]))
+    for part, incomplete in ((sent[:100], True), (sent[100:], False)):
+        called.receive(part)
+        assert called.session.incomplete == incomplete
+
+
+def test_nothing_is_buffered_after_the_peer_has_ended_tls():
+    """OpenSSL stops reading then, so further bytes would pile up."""
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    link(caller, called)
+    with suppress(ssl.SSLWantReadError):
+        caller.session.tls._ssl.unwrap()
+    called.receive(caller.take())
+    assert called.code == "tls"
+
+
+def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
+    """Where there are no files in memory, the temporary one is removed, and the key in it is encrypted."""
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    load, stored = ssl.SSLContext.load_cert_chain, []
+
+    def load_and_look(*arguments, **named):
+        stored.extend(file.read_text() for file in tmp_path.glob("*/*"))
+        load(*arguments, **named)
+
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", load_and_look)
+    assert make_certificate().der != make_certificate().der
+    assert len(stored) == 2 and all("BEGIN ENCRYPTED PRIVATE KEY" in text for text in stored)
+    assert not list(tmp_path.iterdir())
+
+
+# -- changing the secret ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [False, True], ids=["encrypted", "with 0.4.0"])
+def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any(old):
+    """So the order of the list matters only to the caller."""
+    both = security([NEW, OLD])
+    link(caller := End(HIGH, WITH_SECRET, called=LOW, old=old), called := End(LOW, both))
+    assert caller.opened and called.opened
+    refused(End(HIGH, both, called=LOW), End(LOW, WITH_SECRET, old=old), "secret")
+
+
+@pytest.mark.parametrize("secret", [[], [SECRET, "short"], [SECRET, None], {SECRET}, 12345678])
+def test_an_invalid_list_of_secrets(tmp_path, secret):
+    """The error shows none of them."""
+    with pytest.raises(ValueError, match="or a list of such secrets") as raised:
+        ReplicatedDict(tmp_path / "d", address=LOW, secret=secret)
+    assert SECRET not in str(raised.value)
+
+
+@pytest.mark.skipif(os.name == "nt", reason="processes can't share a dict")
+def test_a_node_process_gets_all_secrets(tmp_path):
+    """With `share=True`, the node accepts the second secret, too."""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "d", address=address, secret=[NEW, OLD], share=True, timeout=60):
+        Client(address, security=WITH_SECRET, timeout=60).close()
+
+
+def test_three_rolling_restarts_change_the_secret(tmp_path):
+    """A program that writes all the time gets no error, and each write is applied once. Then the old secret is
+    refused."""
+    addresses, stop = free_addresses(3), threading.Event()
+
+    def open_node(number, secret):
+        return open_member(tmp_path, addresses, number, secret=secret, timeout=60, options=QUICK)
+
+    def write(d):
+        count = 0
+        while not stop.wait(0.01):
+            assert d.increment("count") == (count := count + 1)
+
+    def restart_all(secret, d):
+        for number in range(3):
+            nodes[number].close()
+            nodes[number] = open_node(number, secret)
+            assert nodes[number].wait_ready(60)
+            written = d.get("count", 0)
+            wait_until(lambda: writing.done() or d.get("count", 0) > written, "writes go on")  # noqa: B023
+
+    with ExitStack() as stack:
+        nodes = [open_node(number, OLD) for number in range(3)]
+        stack.callback(lambda: [node.close() for node in nodes])
+        for secret, steps in ((OLD, ([OLD, NEW], [NEW, OLD])), (NEW, (NEW,))):
+            with ReplicatedDict.connect(addresses, secret=secret, timeout=60) as d, ThreadPoolExecutor(1) as pool:
+                d["count"] = 0
+                stop.clear()
+                writing = pool.submit(write, d)
+                try:
+                    for step in steps:
+                        restart_all(step, d)
+                finally:
+                    stop.set()
+                writing.result()
+        with pytest.raises(SecurityError, match="different secrets"):
+            ReplicatedDict.connect(addresses, secret=OLD, timeout=60)

@@ -1,0 +1,247 @@
+"""How the holder of a token authenticates, and what its connections may occupy."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+import pytest
+
+from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError
+from replidict.client import Client
+from replidict.security import Security, security_for
+from replidict.testing.cluster import free_addresses
+from replidict.token_keys import Token, new_token, parse_token
+from replidict.transport.framing import frame
+from replidict.transport.process_connections import TcpDialer
+from tests.support.clusters import wire_of
+from tests.support.link import HIGH, LOW, End, link, refused
+from tests.support.wire import MODES, given
+from tests.support.wire_nets import MAX_FRAME, a_net, addresses
+
+TEXT = new_token()
+TOKEN = parse_token(TEXT)
+
+
+def holding(token: Token = TOKEN) -> Security:
+    return Security("secret", token=token)
+
+
+def holder(token: Token = TOKEN) -> End:
+    return End("", holding(token), called=LOW, cluster="", node_id="")
+
+
+# -- the text ---------------------------------------------------------------------------------------------------------
+
+
+def test_the_secret_part_is_shown_nowhere():
+    """Neither a repr nor the verifier contains it. Whitespace around the text doesn't matter."""
+    security = security_for(LOW, None, None, False, token=f" {TEXT}\n")
+    assert security.token == TOKEN and TOKEN.matches(TOKEN.verifier)
+    assert not TOKEN.matches(parse_token(new_token()).verifier)
+    assert TEXT[-64:] not in repr(security) + TOKEN.verifier.hex() and "key" not in repr(TOKEN)
+
+
+@pytest.mark.parametrize("text", ["", TEXT[:-1], TEXT + "0", TEXT[4:], TEXT.encode()], ids=range(5))
+def test_a_malformed_token_is_not_repeated(text):
+    """It may be a real one with a typing error."""
+    with pytest.raises(ValueError, match="not an access token") as raised:
+        ReplicatedDict.connect(LOW, token=text)
+    assert TEXT[-60:-10] not in str(raised.value)
+
+
+def test_a_token_goes_with_no_other_credential():
+    """It would be unclear which rights the program has."""
+    with pytest.raises(ValueError, match="only one of them"):
+        ReplicatedDict.connect(LOW, token=TEXT, secret="a secret as well")
+
+
+# -- the handshake ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_token_is_encrypted_in_every_mode(mode, certificates):
+    """The node learns which token it is."""
+    link(client := holder(), called := End(LOW, certificates.security(mode), verifier=TOKEN.verifier))
+    assert (client.opened, called.opened, called.session.token_id) == (1, 1, TOKEN.id)
+    assert client.session.tls.up and not called.session.proven
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_stolen_verifier_is_no_token(mode, certificates):
+    """Its keys, used in the place of the token's, are refused. So is another secret with the right id."""
+    stolen = Token(TOKEN.id, TOKEN.verifier[:32], TOKEN.verifier[32:])
+    for forged in (stolen, replace(parse_token(new_token()), id=TOKEN.id)):
+        called = End(LOW, certificates.security(mode), verifier=TOKEN.verifier)
+        refused(holder(forged), called, "token")
+        assert called.session.token_id is None
+
+
+def test_the_node_must_prove_that_it_knows_the_verifier(certificates):
+    """A node that accepts the token, but lacks the key for its own proof, is refused."""
+    called = End(LOW, certificates.security("plain"), verifier=TOKEN.verifier[:32] + bytes(32))
+    link(client := holder(), called)
+    assert (client.opened, client.code, called.opened) == (0, "secret", 0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("address", "node_id"), [(HIGH, "an id"), (HIGH, ""), ("", "an id")])
+def test_a_token_authenticates_no_member(mode, certificates, address, node_id):
+    """A `Hello` with a token and an address or a node id is refused."""
+    called = End(LOW, certificates.security(mode), verifier=TOKEN.verifier)
+    refused(End(address, holding(), called=LOW, node_id=node_id), called, "token")
+    assert called.admitted == []
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_old_release_is_said_to_have_no_tokens(mode, certificates):
+    """The holder sends no proof, which would travel in plain text."""
+    link(client := holder(), End(LOW, certificates.security(mode), old=True))
+    assert client.code == "mode" and "0.4.0 or earlier, which has no access tokens" in client.error.text
+    assert client.session.tls is None and not client.opened
+
+
+# -- the node's side --------------------------------------------------------------------------------------------------
+
+
+class Gate:
+    """A node that knows `verifiers`, and the connected processes that call it."""
+
+    def __init__(self, net):
+        [address] = addresses(1)
+        self.net, self.host = net, net.host(address, [])
+        self.verifiers, self.served = {TOKEN.id: TOKEN.verifier}, []
+        self.wire = self.host.wire
+        self.wire.verifier_of, self.wire.on_process = self.verifiers.get, self._serve
+        self.dialed = []
+
+    def _serve(self, connection):
+        connection.listen(lambda body: None, lambda: None)
+        self.served.append(connection)
+
+    def dial(self, security=None):
+        dialer = TcpDialer(self.host.poller, security or holding())
+        connection = dialer.dial(self.host.address, dialer.resolve(self.host.address)[0], lambda body: None)
+        self.dialed.append((dialer, connection))
+        return connection
+
+    def connect(self, security=None):
+        """Return a connection that the node serves, or raise the error of its handshake."""
+        connection, count = self.dial(security), len(self.served)
+        self.net.run(lambda: connection.is_open() and len(self.served) > count)
+        return connection
+
+
+@pytest.fixture
+def gate(certificates, caplog):
+    with a_net(certificates, caplog) as net:
+        yield (made := Gate(net))
+        for dialer, connection in made.dialed:
+            connection.close()
+            dialer.tick()
+
+
+def test_a_node_that_lags_waits_for_the_token(gate):
+    """The handshake goes on as soon as the node has applied the token's creation."""
+    gate.verifiers.clear()
+    gate.wire.token_gate.fresh_as_of = lambda: -inf
+    connection = gate.dial()
+    gate.net.run(lambda: gate.wire.token_gate.waiting)
+    gate.verifiers[TOKEN.id] = TOKEN.verifier
+    gate.net.run(lambda: connection.is_open() and gate.served)
+    assert gate.served[0].token_id == TOKEN.id
+
+
+def test_only_a_current_node_says_that_a_token_is_unknown(gate):
+    """One that was current only before the `Hello` arrived tells the caller to try again."""
+    gate.verifiers.clear()
+    gate.wire.token_gate.fresh_as_of = lambda before=gate.net.now - 0.01: before
+    with pytest.raises(ReplidictError, match="behind its cluster") as raised:
+        gate.connect()
+    assert not isinstance(raised.value, AccessDenied)
+    gate.wire.token_gate.fresh_as_of = lambda: gate.net.now - 0.2
+    with pytest.raises(AccessDenied, match="wrong, was revoked or has expired"):
+        gate.connect()
+    assert not gate.wire.token_gate.waiting
+
+
+def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
+    """Otherwise its connection would miss the moment at which the node disconnects the token's programs."""
+    gate.wire.verifier_of = lambda token_id: gate.verifiers.pop(token_id, None)
+    connection = gate.dial()
+    gate.net.run(lambda: connection.dead)
+    assert gate.served == []
+
+
+def test_a_token_leaves_places_for_others(gate, certificates):
+    """Each token gets half of the places that remain, and some are kept for the secret. A place that is freed can be
+    used again."""
+    gate.wire.token_gate.places, taken = 8, []
+    for expected in (4, 2, 1, 0):
+        token = parse_token(new_token())
+        gate.verifiers[token.id] = token.verifier
+        taken += [gate.connect(holding(token)) for _ in range(expected)]
+        with pytest.raises(ReplidictError, match=f"no room for more than {expected} processes with this token"):
+            gate.connect(holding(token))
+    gate.connect(certificates.security("secret"))
+    gate.served[0].close()
+    gate.connect()
+
+
+def test_a_token_can_not_announce_a_huge_message(gate):
+    """Its limit is that of the node's options, not that of members."""
+    connection = gate.connect()
+    connection._traffic.queue(connection._connection, (MAX_FRAME + 1).to_bytes(4, "big"))
+    gate.net.run(lambda: gate.served[0].dead)
+    assert f"at most {MAX_FRAME}" in gate.served[0].why
+
+
+def test_incomplete_messages_are_limited_for_each_token(gate):
+    """The process that exceeds the limit is disconnected. Those of other tokens don't count."""
+    other = parse_token(new_token())
+    gate.verifiers[other.id], gate.wire.token_gate._room = other.verifier, 2500
+    for number, token in enumerate((TOKEN, other, TOKEN, TOKEN)):
+        connection = gate.connect(holding(token))
+        connection._traffic.queue(connection._connection, frame(bytes(5000))[:1000])
+        gate.net.run(lambda: gate.served[number]._connection.session.held)  # noqa: B023
+    assert [each.dead for each in gate.served] == [False, False, False, True]
+
+
+# -- programs ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
+    """An unknown token raises `AccessDenied`, for a connected program and for a client."""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "d", address=address, **given(mode, certificates)) as node:
+        with ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d:
+            d["k"] = 1
+        with pytest.raises(AccessDenied, match="doesn't know this token"):
+            ReplicatedDict.connect(address, token=TEXT, timeout=60)
+        with pytest.raises(AccessDenied, match="doesn't know this token"):
+            Client(address, security=holding(), timeout=60)
+
+
+def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
+    """It connects once the node has caught up."""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "d", address=address) as node:
+        token, wire = parse_token(node.create_token("late", read=[""])), wire_of(node)
+        verifier_of, answers = wire.verifier_of, [None] * 3
+        wire.token_gate.fresh_as_of, wire.token_gate._patience = lambda: -inf, 0.0
+        wire.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
+        Client(address, security=holding(token), timeout=60).close()
+        assert not answers
+
+
+def test_a_write_that_is_too_large_for_the_node_fails(tmp_path):
+    """The program keeps its connection, although the node would not read such a message from the holder of a token."""
+    [address] = free_addresses(1)
+    with (
+        ReplicatedDict(tmp_path / "d", address=address, options=Options(max_value_bytes=1000)) as node,
+        ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d,
+    ):
+        with pytest.raises(EncodingError, match="more than the node accepts"):
+            d["k"] = bytes(3_000_000)
+        d["k"] = 1
