@@ -107,7 +107,8 @@ class Options:
     snapshot."""
 
     snapshot_retain: int = 3
-    """How many automatic snapshots are kept in the node's directory, for `ReplicatedDict.restore`. 0 disables them."""
+    """How many automatic snapshots are kept in the node's directory. The history that `Archive` reads reaches back to
+    the oldest. 0 disables both."""
 
     scrub_bytes_per_second: int = 256 * 1024
     """The rate of the background check that scans a node's database for damage before the data is needed, in bytes per

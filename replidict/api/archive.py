@@ -86,10 +86,11 @@ class Archive:
         codec: The codec with which the values were written.
 
     Example:
+        >>> from replidict import Archive
         >>> with ReplicatedDict("settings") as settings:
         ...     settings["theme"] = "dark"
         ...     settings["theme"] = "a mistake"
-        >>> archive = replidict.Archive("settings")
+        >>> archive = Archive("settings")
         >>> [(version.revision, version.value) for version in archive.history("theme")]
         [(1, 'dark'), (2, 'a mistake')]
         >>> archive.at(1)["theme"]
@@ -119,8 +120,10 @@ class Archive:
         return Past(state, partial(value_of, labelled(self._codec, state.is_fully_labelled).decode))
 
     def history(self, key: Hashable, *, progress: Progress = no_progress) -> list[Version]:
-        """Return the changes to a key, oldest first. If the key is older than the archive, the list begins with the
-        value that it had then. If the archive has a gap, a warning says so.
+        """Return the changes to a key, oldest first.
+
+        If the key is older than the archive, the list begins with the value that it had then. If the archive has a gap,
+        a warning says so.
 
         Args:
             key: The key, with the prefix of its sub-dict.

@@ -2204,11 +2204,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         restore(backup, absolute(path), NO_NETWORK if address is None else member_of(address), at, DEFAULT_CODEC)
 
     def revert(self, past: Past, *, dry_run: bool = False, timeout: Seconds | None = None) -> Reverted:
-        """Make the keys of this dict or sub-dict what they were in an earlier state. Keys that were added since are
-        deleted, and keys outside a sub-dict are not touched.
+        """Make the keys of this dict or sub-dict what they were in an earlier state.
 
-        This uses ordinary writes. It is not atomic, and if it fails, it can be repeated. Keys get their old deadlines,
-        and jobs come back as jobs. A key is left alone if it had a lease, has one now, or would have expired by now.
+        Keys that were added since are deleted, and keys outside a sub-dict are not touched. This uses ordinary writes.
+        It is not atomic, and if it fails, it can be repeated.
+
+        Keys get their old deadlines, and jobs come back as jobs. A key is left alone if it had a lease, has one now, or
+        would have expired by now.
 
         Args:
             past: The earlier state of the whole dict, from `Archive.at`.
@@ -2224,12 +2226,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ReadTimeout: The current keys could not be read; nothing was changed.
 
         Example:
+            >>> from replidict import Archive
             >>> with ReplicatedDict("shop") as shop:
             ...     users = shop.sub("users/")
             ...     users.update(ada=36, bob=41)
             ...     before = shop.revision
             ...     users.clear()
-            ...     users.revert(replidict.Archive("shop").at(before))
+            ...     users.revert(Archive("shop").at(before))
             Reverted(added=2, changed=0, deleted=0)
         """
         core, seconds = self._core, self._core.seconds(timeout)
