@@ -1,0 +1,288 @@
+"""A node enforces a token against a client that speaks the protocol itself, and ends it on every member."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from contextlib import ExitStack
+from typing import get_args
+
+import pytest
+
+from replidict import AccessDenied, Options, ReplicatedDict
+from replidict.copy import effects as fx
+from replidict.copy import queries as q
+from replidict.machine import commands as cmd
+from replidict.machine.access import guard
+from replidict.machine.codec import encode, encode_key
+from replidict.operations import token_answers
+from replidict.protocol import copy_messages as msg
+from replidict.server import token_feed
+from replidict.server.token_holders import MESSAGES
+from replidict.token_keys import parse_token
+from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, wait_until
+from tests.support.internals import copy_of, runner_of
+from tests.support.token_holder import Generator, Holder
+from tests.support.wire import SECRET
+
+CANARY = "c4n4ry"
+EVERYTHING = msg.Subscribe([msg.Watched(1, None, None, 0)], [], [b""])
+
+
+@pytest.fixture
+def node(tmp_path):
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "node", address=address, secret=SECRET, options=QUICK) as d:
+        yield d
+
+
+@pytest.fixture
+def token(node):
+    return node.create_token("app", read="flags/", write="own/")
+
+
+def connect(node, token, **arguments):
+    return ReplicatedDict.connect(node.status().address, token=token, **arguments)
+
+
+def holder_of(node, token):
+    return Holder(node.status().address, token)
+
+
+def test_every_query_and_message_declares_what_it_touches():
+    """A new one needs a row in these tables. Until then, it is refused."""
+    assert token_answers.TOUCHES.keys() == set(get_args(q.Query))
+    assert MESSAGES.keys() == set(get_args(msg.FromConnected))
+
+
+def test_tokens_are_created_listed_and_revoked(any_dict):
+    """A name is taken until its token is revoked. A sub-dict's tokens stay under its prefix."""
+    d = any_dict
+    first = d.create_token("web", read=["flags/", "config/"], write="web/")
+    d.sub("team/").create_token("ci", write=["", "builds/"], ttl=3600)
+    ci, web = d.tokens()
+    assert (web.name, web.read, web.write, web.ttl) == ("web", ("flags/", "config/"), ("web/",), None)
+    assert ci.write == ("team/", "team/builds/") and 3000 < ci.ttl <= 3601
+    for arguments in ({"name": "web"}, {"name": ""}, {"name": "x", "read": [1]}, {"name": "x", "ttl": 0}):
+        with pytest.raises(ValueError):  # noqa: PT011
+            d.create_token(**arguments)
+    assert d.revoke_token("web") and not d.revoke_token("web") and d.create_token("web") != first
+    assert len(d) == d.revision == 0
+
+
+def test_the_copy_has_what_may_be_read(node, token):
+    """So it can be listed without a node. With the prefix "", that includes the keys that are not str."""
+    node.update({"flags/a": 1, "other/a": 2, 7: 3})
+    with connect(node, token) as d, connect(node, node.create_token("all", read="")) as everything:
+        with node.lease(600) as lease, d.watch() as watch:
+            node.update({"other/b": 4, 8: 5})
+            node.set("flags/b", 6, lease=lease)
+            assert [event.key for event in watch.next(60).events] == ["flags/b"] and 0 < d.ttl("flags/b") <= 601
+            everything.barrier()
+            assert dict(everything) == dict(node)
+        d.barrier()
+        node.close()
+        assert dict(d) == {"flags/a": 1} and len(d) == 1 and d.scan() == [("flags/a", 1)] and everything[8] == 5
+
+
+def test_transactions_that_conflict_get_through(node, token):
+    """They queue for the locks of their own keys, and do without those of keys that they may only read."""
+    node.update({"flags/n": 0, "own/n": 0})
+    runs = []
+
+    def body(t):
+        runs.append(len(t.sub("o")) + t["flags/n"])
+        t["own/n"] += 1
+        if len(runs) < 10:
+            other.increment("own/n" if len(runs) < 5 else "flags/n")
+        other.increment("other/n")
+
+    with connect(node, token, copy=False) as d, connect(node, node.create_token("other", write="")) as other:
+        d.transact(body, timeout=120)
+    assert len(runs) == 10 and node["own/n"] == 5
+
+
+def test_a_refused_lease_fails_the_call_that_needs_it(node, token, monkeypatch):
+    """Nothing tries again for ever."""
+    monkeypatch.setattr(guard, "LEASES_MAX", 0)
+    with connect(node, token) as d:
+        for call in (d.lease, d.lock("own/a").acquire, d.queue("own/q/").get, lambda: d.register("own/a", 1)):
+            with pytest.raises(AccessDenied, match="leases, which is the maximum"):
+                call()
+
+
+def test_a_holder_never_gets_the_log_or_another_session(node, token):
+    """The node doesn't repeat another program's results, and doesn't let the holder take its next turn."""
+    node["other/a"] = CANARY
+    assert node.pop("other/a") == CANARY
+    [(number, session)] = node_of(node).machine.sessions.items()
+    with holder_of(node, token) as holder:
+        assert not holder.connect(None).messages and holder.connection.dead
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING)
+        for sequence in (session.sequence, session.sequence + 1):
+            assert holder.write_as(number, sequence, cmd.Clear()) == "NO_SESSION"
+        holder.send(msg.GetMembers(1))
+        [member] = holder.until(lambda: [each for each in holder.messages if isinstance(each, msg.Reply)])[0].members
+        statuses = [each.status for each in holder.messages if isinstance(each, msg.NodeStatus)]
+        assert statuses and not any(each.digest for each in (member, *statuses)) and node.status().digest
+        holder.send(msg.Forward(cmd.encode(cmd.Tick(2**60))))
+        assert holder.until(lambda: False) is None and CANARY.encode() not in holder.received
+
+
+def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, token):
+    """It doesn't get their numbers, and knowing one doesn't help, also not on a side connection."""
+    node.queue("other/q/").put(CANARY)
+    node.queue("flags/q/").put(1)
+    with node.lease(600) as lease, node.lock("flags/lock"), node.queue("other/q/").get(), node.queue("flags/q/").get():
+        node.set("flags/a", 1, lease=lease)
+        leases, requests = [*node_of(node).leases.held], node_of(node).locks.open
+        with holder_of(node, token) as holder, holder_of(node, token) as side:
+            holder.connect(EVERYTHING)
+            assert holder.ask(q.Holders(None)).holders and holder.ask(q.Jobs("flags/q/", "running", 0, None))
+            assert holder.effect(lambda each: isinstance(each, fx.Page)).rows[0].job.state == "running"
+            assert not [each for each in (*leases, *dict(requests)) if each.to_bytes(8) in holder.received]
+            holder.send(msg.Subscribe([], [], [], leases[-1:], requests))
+            for request, _ in requests:
+                assert holder.effect(lambda each: isinstance(each, fx.Standing)) == fx.Standing(request)
+            side.send(msg.Renew(0.0, leases))
+            assert side.until(lambda: side.messages) == [msg.Renewed(0.0, [])]
+            assert CANARY.encode() not in holder.received
+
+
+def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
+    """The other writes of the batch are applied."""
+    key, value, options = encode_key("own/a"), encode(1), Options()
+    bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\xd4\x63\x00")]), cmd.Put(b"\xd9\x05own/a", value)]
+    bad += [cmd.Transact([], [cmd.Enqueue(cmd.Append("own/s/", b"", None))]), cmd.Put(key, b"\x91" * 2**19)]
+    bad += [cmd.Put(encode_key("own/" * options.max_key_bytes), value), cmd.Put(key, encode(bytes(2**22 + 1000)))]
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        *refused, revision = holder.write(*bad, cmd.Put(key, value))
+    assert all(each.startswith("EncodingError") for each in refused) and revision == 1 and dict(node) == {"own/a": 1}
+
+
+FLOODS = {
+    "watches": lambda n: msg.Subscribe([msg.Watched(n, None, b"own/" + bytes(1000), 0)], []),
+    "queries": lambda n: msg.AskQuery(n, q.encode_query(q.Find([encode_key("own/large")])), False),
+    "requests": lambda n: msg.Subscribe([], [], [], [], [(n, "x" * 1000)]),
+    "sessions": lambda n: msg.Forward(cmd.encode(cmd.OpenSession(n.to_bytes(16)))),
+}
+
+
+@pytest.mark.parametrize("flood", FLOODS)
+def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, caplog, flood):
+    """What it has made the node hold is then free again for the token's other processes."""
+    monkeypatch.setattr(token_feed, "ALLOWANCE_BYTES", 2**19)
+    node.update({f"own/{name}": bytes(2**22 - 100) for name in ("large", *"abcdefg")})
+    with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
+        holder.send(msg.Connect(msg.VERSION, "0.5.0", "", 0, False, 0.0, 5, None, EVERYTHING))
+        for number in range(2, 300):
+            holder.send(FLOODS[flood](number))
+        wait_until(lambda: "the token 'app' has exceeded a limit" in caplog.text, "the node refuses")
+        [allowance] = runner_of(node)._connected._allowances.values()
+        wait_until(lambda: allowance.used == 0, "the allowance is free")
+        assert d.increment("own/n") == 1
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
+def test_random_messages(node, token, seed, caplog):
+    """Whatever a holder sends, the node lives, nothing outside changes, and no hidden byte comes back."""
+    node.update({"other/a": CANARY, f"other/{CANARY}": 1, 7: CANARY, None: CANARY, "flags/a": 1})
+    node.queue("other/q/").put(CANARY, unique=CANARY)
+    node.queue(f"other/{CANARY}/").put(1)
+    with node.lock("other/lock", info=CANARY, ttl=600) as held, node.queue("other/q/", ttl=600).get() as job:
+        before, copy = dict(node), node_of(node)
+        generator = Generator(seed, [*copy.leases.held, *dict(copy.locks.open), *copy.machine.sessions, held.token])
+        steps = 0
+        while steps < 200:
+            with holder_of(node, token) as holder:
+                holder.connect(EVERYTHING).open_session()
+                while steps < 200 and not holder.connection.dead:
+                    steps += 1
+                    node.set("other/a", CANARY)
+                    operations = [generator.make(cmd.Operation) for _ in range(5)]
+                    holder.write(cmd.OpenLease(1, 1000), *operations)
+                    holder.ask(generator.make(q.Query), linearizable=steps % 2 == 0)
+                    message = generator.make(cmd.Command if steps % 40 == 0 else msg.FromConnected)
+                    if steps % 40 == 0:
+                        holder.send(msg.Forward(cmd.encode(message)))
+                    elif steps % 5 == 0 or not isinstance(message, msg.Connect | msg.Forward | msg.AskQuery):
+                        holder.send(message)  # the others are almost always invalid, which ends the connection
+                    holder.ask(q.NOTHING_BUT_ORDER)
+                assert CANARY.encode() not in holder.received
+        assert {key: value for key, value in node.items() if not str(key).startswith("own/")} == before
+        held.check()
+        assert not job.lost.is_set() and len(node.members()) == len(node.tokens()) == 1 and node.revision > 220
+    wait_until(lambda: not runner_of(node)._connected._processes, "the node has forgotten the connections")
+    assert not copy.history.waiters.opened and not [each for each in caplog.records if each.levelno >= logging.ERROR]
+
+
+def stopped(d):
+    """Return an event that is set when the dict stops."""
+    event = threading.Event()
+    d.on_stop(lambda error: event.set())
+    return event
+
+
+def test_a_write_after_the_revocation_is_known_to_be_refused(node):
+    """It may be on its way when the process hears of the revocation. Its outcome is still not in doubt."""
+    for _ in range(10):
+        with connect(node, node.create_token("app", write="own/")) as d:
+            d["own/a"] = 1
+            node.revoke_token("app")
+            with pytest.raises(AccessDenied, match="'app' was revoked"):
+                d["own/b"] = 1
+    assert "own/b" not in node
+
+
+def test_revocation_and_expiry_across_a_failover(tmp_path):
+    """Processes keep their token's locks through a failover, and stop on every member when the token ends."""
+    with cluster(tmp_path, secret=SECRET, options=QUICK) as nodes, ExitStack() as stack:
+        old = leader_of(nodes)
+        rest = [node for node in nodes if node is not old]
+        tokens = [old.create_token("revoked", write="own/"), old.create_token("expired", write="own/", ttl=3600)]
+        revoked, expired = ([stack.enter_context(connect(n, token, timeout=60)) for n in nodes] for token in tokens)
+        lock = revoked[nodes.index(old)].lock("own/lock", ttl=600)
+        assert lock.acquire(timeout=60)
+        held = lock.held
+        runner_of(old).close(farewell=False)
+        leader_of(rest)
+        assert revoked[nodes.index(old)].set("own/a", 1, fence=held)
+        assert rest[0].revoke_token("revoked", timeout=60)
+        assert all(stopped(d).wait(60) for d in revoked) and held.lost.is_set()
+        assert all(d.increment("own/n") for d in expired)
+        for node in rest:
+            node_of(node).call_and_wait(lambda node=node: node_of(node).cluster_clock.skip_to(3_700_000))
+        assert all(stopped(d).wait(60) for d in expired)
+        for d in revoked + expired:
+            assert isinstance(copy_of(d).failure, AccessDenied)
+            with pytest.raises(AccessDenied):
+                d.get("own/a")
+        assert rest[1].tokens(timeout=60) == () and rest[1].leader("own/lock") is None
+
+
+def test_the_token_itself_appears_nowhere(node, tmp_path, caplog):
+    """The log names it when it is created, refused and revoked. A restore revives it, although no file has it."""
+    caplog.set_level(logging.DEBUG, "replidict")
+    token = node.create_token("app", write="own/")
+    with connect(node, token) as d:
+        d["own/a"] = 1
+        for _ in range(50):
+            with pytest.raises(AccessDenied) as refusal:
+                d["other/a"] = 1
+        backup = node.backup(tmp_path / "backup").path
+        shown = f"{refusal.value} {d!r} {d.aio!r} {d.status()} {node.tokens()} {parse_token(token)!r}"
+        node.revoke_token("app")
+    wait_until(lambda: "the token 'app' was revoked" in caplog.text, "it is logged")
+    assert "the token 'app' was created" in caplog.text
+    assert 1 <= caplog.text.count("refused: the token 'app' may not write the key 'other/a'") <= 20
+    node.close()
+    files = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert token[-20:] not in shown + caplog.text and token[-20:].encode() not in files
+    [address] = free_addresses(1)
+    ReplicatedDict.restore(backup, tmp_path / "restored", address=address)
+    with ReplicatedDict(tmp_path / "restored", address=address, secret=SECRET + SECRET) as restored:
+        with connect(restored, token) as d:
+            assert d.increment("own/a") == 2
