@@ -30,7 +30,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
-from sys import maxsize
 from typing import get_args
 
 import msgspec
@@ -51,6 +50,7 @@ from replidict.errors import (
     raise_copy,
 )
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import BATCH_WORK, work_of
 from replidict.machine.codec import LABEL, LARGE, encode_large
 from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
@@ -59,9 +59,6 @@ from replidict.runtime.threads import Latch
 
 WINDOW = 4
 """The maximum number of batches in flight."""
-
-TOKEN_BATCH_WRITES = 10_000
-"""The maximum number of writes in a batch of a process with an access token."""
 
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
@@ -176,8 +173,8 @@ class Proposals:
         self._had_values = False  # whether any result has contained a value
         self._snapshots = 0
         self._failure: ReplidictError | None = None
-        self.most_writes = maxsize
-        """The maximum number of writes in a batch."""
+        self.has_token = False
+        """Whether this process has an access token, so that its node limits the work in a batch."""
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
@@ -373,7 +370,7 @@ class Proposals:
         """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
-        size, level, most_bytes = 0, 0, self._options.max_command_bytes
+        size = level = work = 0
         while self._queue:
             try:
                 write = self._queue.popleft()
@@ -385,7 +382,9 @@ class Proposals:
             if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
                 self._refuse([write], NotCommitted(why))
                 continue
-            if too_new or (writes and (size + write.size > most_bytes or len(writes) >= self.most_writes)):
+            if self.has_token:
+                work += work_of(write.operation)
+            if too_new or (writes and (size + write.size > self._options.max_command_bytes or work > BATCH_WORK)):
                 self._queue.appendleft(write)
                 break
             write.sent = True

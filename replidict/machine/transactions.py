@@ -7,7 +7,6 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
-from itertools import chain
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -128,20 +127,21 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     for key, item in paced(items.items()):
         if type(key) is str:
             between[bisect_right(edges, key)].append(item)
+    counts, newest = zip(*map(summary, between), strict=True)
     found = []
     for first, behind in map(KeyRange.bounds, ranges):
-        end = None if behind is None else bisect_right(edges, behind)
-        found.append(summary([*chain(*between[bisect_right(edges, first) : end])]))
+        part = slice(bisect_right(edges, first), None if behind is None else bisect_right(edges, behind))
+        found.append((sum(counts[part]), max(newest[part], default=0)))
     return found
 
 
 def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
-    found = []
+    found, left = [], len(keys.items)
     for each in ranges:
         few = keys.few_in(each)
-        if few is None:
+        if few is None or (left := left - len(few)) < 0:  # the ranges may overlap
             return summaries(keys.items, ranges)
         found.append(summary([keys.items[key] for key in few]))
     return found

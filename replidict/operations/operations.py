@@ -26,6 +26,7 @@ from replidict.errors import (
     brief,
 )
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import COMPARED_MAX
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
@@ -301,7 +302,8 @@ class Operations(Generic[K, V]):
         )
         if encoded is None:
             return False
-        if self._values.is_faithful and not modifiers.keep_ttl:
+        is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16  # 1.0 is 9 times as long as 1
+        if self._values.is_faithful and is_comparable and not modifiers.keep_ttl:
             operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
             prepared = Prepared(operation, len(encoded) + len(old) + len(data))
             try:

@@ -22,7 +22,7 @@ from replidict.copy.effects import Answer, Row
 from replidict.copy.key_ranges import TRIES
 from replidict.machine.access.guard import as_seen_by
 from replidict.machine.access.rights import Access, Touch
-from replidict.machine.access.touches import key_touch
+from replidict.machine.access.touches import RANGES_MAX, key_touch
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_range import range_after
 from replidict.operations.answers import answer_to, row_of
@@ -58,13 +58,15 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
 
 
 def check_query(access: Access, query: q.Query) -> None:
-    """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if a number in it is negative."""
+    """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if it exceeds a limit."""
     declared = TOUCHES.get(type(query))
     for touch in [Touch("cluster", f"use the query {type(query).__name__}")] if declared is None else declared(query):
         access.check(touch)
     for field in query.__struct_fields__:
         if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
             raise ValueError(f"the {field} of {type(query).__name__} is out of range")
+    if isinstance(query, q.Find) and query.expected is not None and len(query.expected.ranges) > RANGES_MAX:
+        raise ValueError(f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages")
 
 
 def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:

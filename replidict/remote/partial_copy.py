@@ -28,7 +28,6 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.copy import effects as fx
-from replidict.copy.proposals import TOKEN_BATCH_WRITES
 from replidict.copy.queries import pack_text
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import AccessDenied, ReplidictError, StorageError
@@ -243,7 +242,7 @@ class PartialCopy(RemoteCopy):
         if isinstance(message, msg.Granted):
             self.access = Access(message.name, message.read, message.write)
             self.prefixes = self._wanted = self.access.visible(*self._wanted)
-            self.proposals.most_writes = TOKEN_BATCH_WRITES
+            self.proposals.has_token = True
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
         elif isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:

@@ -16,17 +16,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, count
+from math import inf
+from time import thread_time
 
 import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
 from replidict.copy import effects as fx
-from replidict.copy.proposals import TOKEN_BATCH_WRITES
-from replidict.copy.queries import Query, pack_text, unpack_text
-from replidict.errors import AccessDenied, EncodingError
+from replidict.copy.queries import Find, Query, pack_text, unpack_text
+from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import lease_of, result_bytes
+from replidict.machine.access.guard import BATCH_WORK, lease_of, result_bytes, work_of
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import parts_of
@@ -53,6 +54,10 @@ ITEM_BYTES, DECODED = 2048, 16
 
 NONCE_BYTES = 16
 
+SEARCH_SHARE, SEARCH_BURST = 0.5, 2.0
+"""The node's thread checks the ranges that transactions have read. One token gets this share of its time for that, and
+this many seconds in a row."""
+
 DECODED_MAX = 256 * 1024
 """A larger value is not decoded to check it, because that could take much memory. Only its structure is checked."""
 
@@ -63,6 +68,8 @@ class Allowance:
     """How many bytes the processes of one token make a node hold (rule 4)."""
 
     used = 0
+    searches_paid_at = -inf
+    """When the time that the node has spent on the token's ranges is within `SEARCH_SHARE` again."""
 
 
 class TokenFeed(EffectFeed):
@@ -158,7 +165,8 @@ class TokenFeed(EffectFeed):
                 raise WireError("protocol", "it has sent an invalid nonce")
             name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
-            if len(command.operations) > 2 * TOKEN_BATCH_WRITES or not 0 <= command.sequence < 2**62:
+            # Each write may bring a second operation with it (see `Write.before`).
+            if sum(map(work_of, command.operations)) > 2 * BATCH_WORK or not 0 <= command.sequence < 2**62:
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None
@@ -270,7 +278,16 @@ class TokenFeed(EffectFeed):
 
     @override
     def _answer_to(self, query: Query) -> fx.Answer:
-        return answer_for(self._access, self._node, query)
+        if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
+            return answer_for(self._access, self._node, query)
+        allowance, began = self._allowance, self._node.engine.clock()
+        if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
+            raise ReadTimeout(f"the transactions of the token {self._access.name!r} keep this node too busy: try again")
+        spent = thread_time()
+        try:
+            return answer_for(self._access, self._node, query)
+        finally:
+            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + (thread_time() - spent) / SEARCH_SHARE
 
 
 def check_encoded(operation: cmd.Operation, options: Options) -> None:

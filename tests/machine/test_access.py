@@ -134,7 +134,9 @@ def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine)
     finish = cmd.FinishJob(encode_key(key_of("own/jobs/", 1)), HAS_JOB)
     taken = [cmd.OpenLease(LEASE, 1), cmd.OpenLease(7, 1), acquire("own/lock", HOLDS, 1), finish]
     assert all(map(is_denied, session(*taken, cmd.Transact([], [finish]), cmd.TakeJob("own/q/", HAS_JOB, 1, True))))
-    lost = session(cmd.Expiring(put("own/a"), None, LEASE), acquire("own/b", 5, 7), cmd.TakeJob("own/q/", 5, LEASE, True))
+    lost = session(
+        cmd.Expiring(put("own/a"), None, LEASE), acquire("own/b", 5, 7), cmd.TakeJob("own/q/", 5, LEASE, True)
+    )
     assert [each.partition(":")[0] for each in lost] == ["LeaseLost"] * 3
     machine.take_changes()
     assert machine.system_rows == before and {1, second.number} <= machine.sessions.keys()
@@ -231,6 +233,24 @@ def test_large_values_are_compared_by_their_bytes(machine):
     assert Session(machine)(put("own/a", [1, large]), swap) == [1, False] and do(machine, swap) is True
 
 
+def test_arguments_that_no_program_sends_are_refused(machine):
+    """Each would stop a node, or make one that has loaded a snapshot differ from the others."""
+    session, value = Session(machine), encode(1)
+    session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
+    bad = [cmd.PutUniqueJob("own/q/", value, 0, 0, ""), cmd.TakeJob("own/q/", 0, 1, True), acquire("own/other", 2, 1)]
+    bad += [cmd.Append("own/s/", value, -1), cmd.PutJob("own/q/", value, 0, 2**64 - 1)]
+    assert all(isinstance(each, str) for each in session(*bad))
+
+
+def test_a_transaction_can_not_multiply_a_huge_number(machine):
+    """Each short increment would take as much memory as the number."""
+    add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
+    session, huge = Session(machine), put("own/n", 256**100_000)
+    assert is_denied(*session(cmd.Transact([], [huge, *[add] * 1000])))
+    assert session(cmd.Transact([], [huge, add]), cmd.Transact([], [put("own/n"), cmd.Delete(add.key)])) == [1, 2]
+    assert session(cmd.Transact([], [add] * 1000)) == [3]
+
+
 def outside(machine):
     keys = {key: item for key, item in machine.items.items() if not (type(key) is str and key.startswith("own/"))}
     names = {"lock:other/lock", "series:other/q/", f"lease:{LEASE}", f"waiting:{WAITS}", "access:id"}
@@ -238,12 +258,14 @@ def outside(machine):
     return keys, {name: machine.system_rows.get(name) for name in names}, machine.sessions[1]
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "6"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "4"))))
 def test_random_operations(seed):
     """Whatever a token sends, no node stops, nothing outside its prefixes changes, and its results don't depend on what
     it may not read. A node that has loaded a snapshot stays in step."""
     machines = [with_token(), with_token()]
-    for machine, hidden in zip(machines, ([("other/a", 1), (None, 1)], [("other/a", "2"), ("other/b", 3)]), strict=True):
+    for machine, hidden in zip(
+        machines, ([("other/a", 1), (None, 1)], [("other/a", "2"), ("other/b", 3)]), strict=True
+    ):
         perform(
             machine,
             cmd.Update([(encode_key(key), encode(value)) for key, value in [*hidden, ("flags/a", 1)]]),

@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 from contextlib import ExitStack
+from itertools import count
 from typing import get_args
 
 import pytest
@@ -16,12 +17,13 @@ from replidict.copy import queries as q
 from replidict.machine import commands as cmd
 from replidict.machine.access import guard
 from replidict.machine.codec import encode, encode_key
+from replidict.machine.key_range import KeyRange
 from replidict.operations import token_answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import token_feed
 from replidict.server.token_holders import MESSAGES
 from replidict.token_keys import parse_token
-from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, wait_until
+from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.token_holder import Generator, Holder
 from tests.support.wire import SECRET
@@ -65,7 +67,7 @@ def test_tokens_are_created_listed_and_revoked(any_dict):
     assert (web.name, web.read, web.write, web.ttl) == ("web", ("flags/", "config/"), ("web/",), None)
     assert ci.write == ("team/", "team/builds/") and 3000 < ci.ttl <= 3601
     for arguments in ({"name": "web"}, {"name": ""}, {"name": "x", "read": [1]}, {"name": "x", "ttl": 0}):
-        with pytest.raises(ValueError):  # noqa: PT011
+        with pytest.raises(ValueError):
             d.create_token(**arguments)
     assert d.revoke_token("web") and not d.revoke_token("web") and d.create_token("web") != first
     assert len(d) == d.revision == 0
@@ -163,6 +165,34 @@ def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
     assert all(each.startswith("EncodingError") for each in refused) and revision == 1 and dict(node) == {"own/a": 1}
 
 
+def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
+    """A program spreads them over several batches. A client that doesn't is disconnected."""
+    clear = cmd.DeletePrefix("own/")
+    with connect(node, token) as d:
+        with standing_still(d):
+            futures = [runner_of(d).futures.submit(clear, 4, 60, None) for _ in range(200)]
+        assert [future.result(60) for future in futures] == [0] * 200
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        assert holder.write(*[clear] * 200) is None
+
+
+def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypatch):
+    """Other reads of the token go on."""
+    monkeypatch.setattr(token_feed, "thread_time", count(step=1000).__next__)
+    query = q.Find([], q.Expected([], None, [(KeyRange("o"), 0, 0)]))
+    with holder_of(node, token) as holder:
+        first, second, plain = map(holder.connect(EVERYTHING).ask, (query, query, q.NOTHING_BUT_ORDER))
+    assert first.error is plain.error is first.changed is None and second.error[0] == "ReadTimeout"
+
+
+def test_compare_and_set_of_a_large_value(node, token):
+    """The state machine would only compare its bytes, so the program compares it."""
+    node["own/a"] = {"n": 1, "text": "x" * guard.COMPARED_MAX}
+    with connect(node, token) as d:
+        assert d.compare_and_set("own/a", {"text": "x" * guard.COMPARED_MAX, "n": 1.0}, 2)
+
+
 FLOODS = {
     "watches": lambda n: msg.Subscribe([msg.Watched(n, None, b"own/" + bytes(1000), 0)], []),
     "queries": lambda n: msg.AskQuery(n, q.encode_query(q.Find([encode_key("own/large")])), False),
@@ -217,6 +247,10 @@ def test_random_messages(node, token, seed, caplog):
         assert not job.lost.is_set() and len(node.members()) == len(node.tokens()) == 1 and node.revision > 220
     wait_until(lambda: not runner_of(node)._connected._processes, "the node has forgotten the connections")
     assert not copy.history.waiters.opened and not [each for each in caplog.records if each.levelno >= logging.ERROR]
+    address = node.status().address
+    node.close()
+    with ReplicatedDict(runner_of(node).path, address=address, secret=SECRET) as again:
+        assert again["other/a"] == CANARY, "it has checked its digest, and read every row"
 
 
 def stopped(d):
@@ -283,6 +317,6 @@ def test_the_token_itself_appears_nowhere(node, tmp_path, caplog):
     assert token[-20:] not in shown + caplog.text and token[-20:].encode() not in files
     [address] = free_addresses(1)
     ReplicatedDict.restore(backup, tmp_path / "restored", address=address)
-    with ReplicatedDict(tmp_path / "restored", address=address, secret=SECRET + SECRET) as restored:
-        with connect(restored, token) as d:
-            assert d.increment("own/a") == 2
+    restored = ReplicatedDict(tmp_path / "restored", address=address, secret=SECRET + SECRET)
+    with restored, connect(restored, token) as d:
+        assert d.increment("own/a") == 2

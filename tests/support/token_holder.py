@@ -19,8 +19,21 @@ from replidict.protocol import copy_messages as msg
 from replidict.transport.process_connections import TcpDialer
 from replidict.version import THIS
 
-TEXTS = ["own/", "own/q/", "own/q/", "own/s/", "own/a", "flags/", "flags/q/", "other/", "other/q/", "other/lock", "o", ""]
-TEXTS += ["replidict.transact 'other/a'", "replidict.transact", "own/" + "x" * 2000]
+TEXTS = [
+    "own/",
+    "own/q/",
+    "own/q/",
+    "own/s/",
+    "own/a",
+    "flags/",
+    "flags/q/",
+    "other/",
+    "other/q/",
+    "other/lock",
+    "o",
+    "",
+]
+TEXTS += ["replidict.transact 'other/a'", "replidict.transact", "own/" + "x" * 2000, "own/\0"]
 KEYS = ["own/a", "own/b", "own/q/0000000000000001", "own/q/0000000000000002", "own/s/0000000000000009", "flags/a"]
 KEYS += ["other/a", "other/q/0000000000000001", "own/\ud800", None, 7, (1, "own/")]
 MALFORMED = [b"", b"\xc1", b"\xa5own/", b"\xd9\x05own/a", b"\x91" * 2000, b"\xd4\x63\x00"]
@@ -45,10 +58,14 @@ class Generator:
                 return self._make(choice(types), name)
             case mi.StructType(cls=cls, fields=fields) | mi.NamedTupleType(cls=cls, fields=fields):
                 return cls(**{field.name: self._make(field.type, field.name) for field in fields})
+            case mi.DataclassType(cls=cls, fields=fields):
+                return cls(*(self._make(field.type, field.name) for field in fields))
             case mi.ListType(item_type=item) | mi.VarTupleType(item_type=item):
                 return [self._make(item, name) for _ in range(choice([0, 1, 1, 2, 3]))]
             case mi.TupleType(item_types=items):
-                return tuple(self._make(item, "value" if at and name == "items" else name) for at, item in enumerate(items))
+                return tuple(
+                    self._make(item, "value" if at and name == "items" else name) for at, item in enumerate(items)
+                )
             case mi.DictType(key_type=key, value_type=value):
                 return {self._make(key, name): self._make(value, name)}
             case mi.LiteralType(values=values):

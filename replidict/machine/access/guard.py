@@ -11,8 +11,9 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from functools import cached_property
+from itertools import chain, islice
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import Part, check_arguments, parts_of, touches_of
 from replidict.machine.codec import encode_key
 from replidict.machine.coordination import CoordinationState
+from replidict.machine.equality import canonical_key
 from replidict.machine.key_map import KeyMap
 from replidict.machine.key_range import KeyRange
 from replidict.machine.transactions import summaries_in
@@ -42,8 +44,18 @@ more, the oldest results are dropped."""
 LEASES_MAX = REQUESTS_MAX = SERIES_MAX = 10_000
 """How many leases a token may have, how many requests for locks and jobs, and how many queues and streams."""
 
-COMPARED_MAX = 64 * 1024
+COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
+
+BATCH_WORK = 10_000
+"""How much `work_of` the writes of one batch may have. No entry of the log may hold up the nodes for long."""
+
+_SCAN = BATCH_WORK // 32
+_WORK: dict[type, int] = {
+    cmd.CompareAndSet: 10,
+    cmd.Take: 100,
+    **dict.fromkeys([cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN),
+}
 
 LEASES_END_WITHIN = 10_000
 """The leases of a token that has ended expire as usual, but after this many milliseconds at the latest."""
@@ -54,6 +66,13 @@ _NO_CHANGE = cmd.Remove(encode_key(None), 0)
 """The write with which a process waits for its earlier ones. No value has the revision 0."""
 
 _Ranges = list[tuple[KeyRange, int, int]]
+
+
+def work_of(operation: Part) -> int:
+    """Return how long an operation may take, relative to a plain write. Some must search all keys, or a large value."""
+    if isinstance(operation, cmd.Fenced | cmd.Expiring):
+        return work_of(operation.operation)
+    return _WORK.get(type(operation), 1)
 
 
 def result_bytes(results: Iterable[Any]) -> int:
@@ -70,17 +89,15 @@ def _size_of(result: Any) -> int:
 def as_seen_by(access: Access, keys: KeyMap, ranges: _Ranges) -> _Ranges:
     """Take the ranges that a token's transaction has read, which lack the keys that it may not read. Return ranges that
     are unchanged if, and only if, what it may read of them is."""
-    checked = []
-    for each in ranges:
-        whole, count, newest = each
-        if access.may_read(whole.prefix):
-            checked.append(each)
-            continue
-        parts = [whole._replace(prefix=prefix) for prefix in access.visible(whole.prefix)]
-        found = summaries_in(keys, parts) if parts else []
+    if all(access.may_read(whole.prefix) for whole, _, _ in ranges):
+        return ranges
+    parts = [[whole._replace(prefix=prefix) for prefix in access.visible(whole.prefix)] for whole, _, _ in ranges]
+    summaries = iter(summaries_in(keys, [*chain.from_iterable(parts)]))
+    for (_, count, newest), its_parts in zip(ranges, parts, strict=True):
+        found = [*islice(summaries, len(its_parts))]
         if (sum(each for each, _ in found), max((each for _, each in found), default=0)) != (count, newest):
             return [(KeyRange("", behind=""), 1, 0)]  # an empty range never has a key
-    return checked
+    return []
 
 
 def lease_of(coordination: CoordinationState, request: int, lock_name: str | None) -> int | None:
@@ -101,7 +118,7 @@ class TokenGuard:
     def __init__(self, keys: KeyMap, token: TokenRecord) -> None:
         self._keys, self._coordination = keys, keys.coordination
         self.token, self._access = token, token.access
-        self._new_requests = 0
+        self._new_requests = self._sum_bytes = 0
         self._new_series: set[str] = set()
 
     def admit(self, operation: cmd.Operation) -> cmd.Operation | None:
@@ -156,11 +173,27 @@ class TokenGuard:
             if self._requests + self._new_requests >= REQUESTS_MAX:
                 raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
             self._new_requests += 1
+        elif isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
+            self._sum_bytes += self._bytes_of_sums(part)
+            if self._sum_bytes > RESULT_BYTES_MAX:
+                raise self._denied("may not add up so many huge numbers in one transaction")
         creates = isinstance(part, cmd.Append | cmd.PutJob | cmd.ImportJob | cmd.TakeJob | cmd.AdoptEntries)
         if creates and (prefix := getattr(part, "prefix", "")) not in series and prefix not in self._new_series:
             if self._series + len(self._new_series) >= SERIES_MAX:
                 raise self._denied(f"has {SERIES_MAX:,} queues and streams, which is the maximum: destroy some")
             self._new_series.add(prefix)
+
+    def _bytes_of_sums(self, transaction: cmd.Transact) -> int:
+        """Return how large the sums of a transaction may be. Each is a new value, however short its increment is."""
+        sizes: dict[Hashable, int] = {}
+        total = 0
+        for write in transaction.writes:
+            for key in map(canonical_key, write.named_keys()):
+                stored = self._keys.items.get(key)
+                given = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()
+                sizes[key] = max(sizes.get(key, 0 if stored is None else len(stored.value)), 0, *map(len, given))
+                total += sizes[key] if isinstance(write, cmd.Increment) else 0
+        return total
 
     @cached_property
     def _requests(self) -> int:

@@ -15,6 +15,7 @@ from typing import Any
 from replidict.errors import EncodingError
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
+from replidict.machine.coordination import PIECE
 from replidict.machine.equality import Malformed, canonical_key, key_at
 from replidict.machine.queues import DIGITS, ERROR_MAX, PRIORITY_MAX, UNSEEN
 
@@ -130,6 +131,9 @@ def parts_of(operation: Part) -> Iterator[Part]:
         yield from parts_of(inner)
 
 
+RANGES_MAX = 1000
+"""How many prefixes or pages a transaction may have read."""
+
 _NUMBERS, _POSITIVE, _DURATIONS = range(2**63), range(1, 2**63), range(2**62)
 _RANGES = {
     "request": _POSITIVE,
@@ -142,12 +146,18 @@ _RANGES = {
     "priority": range(1 - PRIORITY_MAX, PRIORITY_MAX),
     "read_at": range(-1, 2**63),
 }
-_TEXT_MAX = 1000
-_LENGTHS = {"error": ERROR_MAX, "prefix": 2**20}  # the node limits a prefix further, as it does a key
+_TEXTS, _LISTS = range(1001), range(2**20)
+_LENGTHS = {
+    "error": range(ERROR_MAX + 1),
+    "unique": _TEXTS[1:],
+    "prefix": range(1, 2001),
+    "numbers": range(PIECE + 1),
+    "ranges": range(RANGES_MAX + 1),
+}
 
 
 def check_arguments(part: Part) -> None:
-    """Raise `Malformed` if a number or a str of an operation is not one that this package would send (rule 2)."""
+    """Raise `Malformed` if a number, str or list of an operation is not one that this package would send (rule 2)."""
     for field in part.__struct_fields__:
         value = getattr(part, field)
         if type(value) is int:
@@ -157,8 +167,11 @@ def check_arguments(part: Part) -> None:
             elif field == "number" and isinstance(part, cmd.ImportJob):
                 is_valid = 0 < value < 10**DIGITS
         elif type(value) is str:
-            is_valid = len(value) <= _LENGTHS.get(field, _TEXT_MAX)
+            # The node limits the prefix to clear, as it does a key.
+            is_valid = len(value) in _LENGTHS.get(field, _TEXTS) or type(part) is cmd.DeletePrefix
+        elif type(value) is list:
+            is_valid = len(value) in _LENGTHS.get(field, _LISTS)
         else:
             continue
         if not is_valid:
-            raise Malformed(f"the {field} of {type(part).__name__} is out of range")
+            raise Malformed(f"the {field} of {type(part).__name__} is outside the limits for a token")

@@ -91,10 +91,11 @@ def watches_are_lost_only_with_the_history() -> Replacements:
     """After a failover, a watch that is behind gets `HistoryLost`, although the new node has its changes."""
     original = EffectFeed._events
 
-    def events(self: EffectFeed, number: int, is_new: bool) -> object:
-        if is_new and self._watches[number].revision < (newest := self._node.history.newest):
-            return iter([Watching(number, newest)])
-        return original(self, number, is_new)
+    def events(self: EffectFeed, watches: dict[int, bool]) -> object:
+        newest = self._node.history.newest
+        lost = [number for number, is_new in watches.items() if is_new and self._watches[number].revision < newest]
+        others = {number: is_new for number, is_new in watches.items() if number not in lost}
+        return [iter([Watching(number, newest) for number in lost]), *original(self, others)]
 
     yield EffectFeed, "_events", events
 
