@@ -27,44 +27,45 @@ services:
   node1:
     <<: *node
     command: >-
-      serve --id node1 --addr node1:9001 --data /data/node
+      serve --id node1 --addr node1:9001 --data /data/node --archive /archive
       --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment: &settings
       REPLIDICT_CA: /secrets/ca.pem
       REPLIDICT_CERT: /secrets/node1.pem
       REPLIDICT_CERT_KEY: /secrets/node1.key
-    volumes: ["node1:/data", "secrets:/secrets:ro"]
+    volumes: ["node1:/data", "archive:/archive", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:8001:8001"]
 
   node2:
     <<: *node
     command: >-
-      serve --id node2 --addr node2:9001 --data /data/node
+      serve --id node2 --addr node2:9001 --data /data/node --archive /archive
       --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment:
       <<: *settings
       REPLIDICT_CERT: /secrets/node2.pem
       REPLIDICT_CERT_KEY: /secrets/node2.key
-    volumes: ["node2:/data", "secrets:/secrets:ro"]
+    volumes: ["node2:/data", "archive:/archive", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:8002:8001"]
 
   node3:
     <<: *node
     command: >-
-      serve --id node3 --addr node3:9001 --data /data/node
+      serve --id node3 --addr node3:9001 --data /data/node --archive /archive
       --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment:
       <<: *settings
       REPLIDICT_CERT: /secrets/node3.pem
       REPLIDICT_CERT_KEY: /secrets/node3.key
-    volumes: ["node3:/data", "secrets:/secrets:ro"]
+    volumes: ["node3:/data", "archive:/archive", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:8003:8001"]
 
 volumes:
   secrets:
+  archive:
   node1:
   node2:
   node3:

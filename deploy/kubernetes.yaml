@@ -83,12 +83,14 @@ spec:
             - --voter-count=3 # the same as replicas
             - --http=[::]:8001
             - --http-token-file=/secrets/token
+            # - --archive=s3://my-bucket/dict # survives the loss of all volumes; needs the credentials below
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: REPLIDICT_CA, value: /secrets/ca.pem}
             - {name: REPLIDICT_CERT, value: /secrets/$(NAME).replidict.pem}
             - {name: REPLIDICT_CERT_KEY, value: /secrets/$(NAME).replidict.key}
+            # - {name: AWS_SHARED_CREDENTIALS_FILE, value: /secrets/aws-credentials}
           ports:
             - {name: nodes, containerPort: 9001}
             - {name: http, containerPort: 8001}

@@ -17,6 +17,9 @@ services:
       REPLIDICT_CA: /secrets/ca.pem
       REPLIDICT_CERT: /secrets/${NAME}.pem
       REPLIDICT_CERT_KEY: /secrets/${NAME}.key
+      # To survive the loss of all machines, fill in these lines. The first is the same as --archive.
+      # REPLIDICT_ARCHIVE: s3://my-bucket/dict
+      # AWS_SHARED_CREDENTIALS_FILE: /secrets/aws-credentials
     volumes: ["node:/data", "./secrets:/secrets:ro"]
     ports: ["9001:9001", "127.0.0.1:8001:8001"]
     restart: unless-stopped

@@ -207,6 +207,11 @@ class Status:
     """The limit on `dict_bytes`, beyond which writes raise `DictFull`: see `Options.max_dict_bytes`. None until a new
     cluster has elected a leader, and while the feature level is below 5."""
 
+    archive_lag: float | None = None
+    """For how many seconds this node has had a change that is not known to be in the archive, or None without
+    `archive`. It is 0 if the archive is up to date, and normally stays below `Options.archive_interval` plus the time
+    of one upload. If it keeps growing, the log says why."""
+
 
 @dataclass(frozen=True)
 class TokenInfo:

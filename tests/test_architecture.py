@@ -60,7 +60,7 @@ MAY_IMPORT = {
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "operations", "copy", "storage.backup", "machine"},
     "api": {"aio", "sharing", "server", "remote", "operations", "copy", "archive", "storage", "machine", "protocol"},
-    "sharing": {"server", "remote", "storage", "transport", "machine", "protocol"},
+    "sharing": {"server", "remote", "archive.urls", "storage", "transport", "machine", "protocol"},
     "remote": {"copy", "client", "storage", "transport", "machine", "protocol"},
     "operations": {"copy", "machine", "protocol"},
     "copy": {"storage.lost_files", "machine"},

@@ -28,6 +28,7 @@ from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.archive.replay import no_progress
 from replidict.archive.restoring import restore
+from replidict.archive.urls import upload_location
 from replidict.copy.effects import Row
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.errors import (
@@ -143,12 +144,15 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             The node runs in a process of its own, which is started by the first process that opens the directory.
         copy: Which keys this process keeps in memory: True for all, False for none, or one or more prefixes. Other
             keys are read through the node, with one round trip. Anything but True needs `share=True`.
+        archive: Where to keep a copy that survives the loss of all machines: a folder, or a URL of fsspec such as
+            "s3://bucket/dict". Give the same to every member. `Archive` and `restore` can read it.
         options: Timings and limits.
 
     Raises:
         ValueError: An argument is invalid, or the node already belongs to a different cluster than the one that `join`
             or `peers` names.
-        StorageError: The directory can't be used: it is damaged, in use, or was written by a newer release.
+        StorageError: The directory can't be used: it is damaged, in use, or was written by a newer release. Or a single
+            node would start with an empty dict, although its `archive` has data or can't be read.
         RemovedError: This node was removed, or its cluster was recovered without it.
         SecurityError: The node would accept unauthenticated connections from the network, or a file that `tls` names
             can't be used.
@@ -187,6 +191,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         codec: Codec = DEFAULT_CODEC,
         share: bool = False,
         copy: bool | str | Strings = True,
+        archive: str | os.PathLike[str] | None = None,
         options: Options = Options(),  # noqa: B008 -- frozen
     ) -> None:
         check_kinds(options, codec, tls, share)
@@ -216,6 +221,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             voter_count=voter_count_of(voter_count, listed is not None),
             zone=zone_of(zone),
             other_secrets=secrets[1:],
+            archive=None if archive is None else upload_location(archive, path),
         )
         open_here, prefixes = opener(settings, codec, source), prefixes_to_copy(copy)
         if share:

@@ -54,13 +54,6 @@ def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
     return found
 
 
-def latest_part(archive: ArchivePlace) -> ArchivePlace:
-    """Return the place that readers use: the latest part, or `archive` itself if it has no parts. So a part can be read
-    by naming its folder. Raises `OSError`."""
-    parts = parts_of(archive)
-    return archive.sub(max(parts).name) if parts else archive
-
-
 def restore_advice(archive: ArchivePlace) -> str:
     """Return what to do about an archive that has the data of another cluster."""
     return (

@@ -247,6 +247,8 @@ def _lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None
     for last in parts:
         text += "".join(f". {each}" for each in _gap_after(source, last))
     text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
+    if source.earlier:
+        text += f". For the time before a restore, read an earlier part instead: {', '.join(map(str, source.earlier))}"
     raise HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
 
 

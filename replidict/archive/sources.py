@@ -22,7 +22,7 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.archive.parts import latest_part
+from replidict.archive.parts import parts_of
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.errors import StorageError
@@ -61,7 +61,7 @@ def open_source(location: str | os.PathLike[str]) -> Contents:
                 return _NodeContents(path)
             if not path.exists():
                 raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
-        return Contents(latest_part(place))
+        return _of_latest_part(place)
     except OSError as error:
         raise StorageError(f"{place}: can't be read: {error}") from error
 
@@ -70,6 +70,16 @@ def backup_at(location: str | os.PathLike[str]) -> Path | None:
     """Return the path of the backup that a location names, or None if it isn't a file on this machine."""
     place = place_at(location)
     return place.path if isinstance(place, Folder) and os.path.isfile(place.path) else None
+
+
+def _of_latest_part(place: ArchivePlace) -> Contents:
+    """Read the latest part of an archive that members upload to. `place` may also be one of its parts."""
+    if not (parts := parts_of(place)):
+        return Contents(place)
+    *earlier, latest = parts
+    source = Contents(place.sub(latest.name), parts[latest].files)
+    source.earlier = [place.sub(part.name) for part in earlier]
+    return source
 
 
 def _of_backup(path: Path) -> Contents:
@@ -91,6 +101,8 @@ class Contents:
     def __init__(self, place: ArchivePlace, files: Files | None = None) -> None:
         """Raises `OSError` if the files can't be listed, and `StorageError` if there are none."""
         self.place, self.name = place, str(place)
+        self.earlier: list[ArchivePlace] = []
+        """The archive's other parts, oldest first."""
         snapshots, self.segments = listing(place.names()) if files is None else files
         if not snapshots and not self.segments:
             raise StorageError(f"{place} is no archive: it has neither a snapshot nor a segment of the log")

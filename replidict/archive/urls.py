@@ -104,7 +104,11 @@ class _FileSystem:
             if self._opened is None:
                 import fsspec
 
-                options = self._options | {"skip_instance_cache": True, "use_listings_cache": False}
+                from replidict.archive.driver_loop import driver_loop
+
+                options: dict[str, Any] = self._options | {"skip_instance_cache": True, "use_listings_cache": False}
+                if fsspec.get_filesystem_class(self.protocol).async_impl:
+                    options["loop"] = driver_loop()
                 files, root = fsspec.url_to_fs(self._url, **options)
                 self._opened = files, root.rstrip("/")
             yield self._opened

@@ -87,12 +87,17 @@ def status(client: Client, as_json: bool) -> None:
         ("waits", f"{found.disk_wait * 1e3:.1f} ms for its disk, {found.gil_wait * 1e3:.1f} ms for the GIL"),
         *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
+        *([("archive", _lag(found.archive_lag))] if found.archive_lag is not None else []),
         *([("certificate", f"expires on {timestamp(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip
 
 
 def _failures(count: int) -> str:
     return f"{count or 'no'} failure{'s' if count > 1 else ''}"
+
+
+def _lag(seconds: float) -> str:
+    return f"{seconds:.1f} s behind" if seconds else "up to date"
 
 
 def _other_cluster(found: Status) -> str:

@@ -86,6 +86,14 @@ logger = logging.getLogger(__name__)
     "--max-dict-bytes", type=bytes_of, envvar="REPLIDICT_MAX_DICT_BYTES", metavar="SIZE",
     help="As 2GiB. Default: by memory.",
 )  # fmt: skip
+@click.option("--archive", envvar="REPLIDICT_ARCHIVE", metavar="URL", help="Keep a copy in this folder or bucket.")
+@click.option(
+    "--archive-interval", default=Options.archive_interval, show_default=True, metavar="SECONDS",
+    help="Time between uploads.",
+)  # fmt: skip
+@click.option(
+    "--archive-retain", default=Options.archive_retain, metavar="SECONDS", help="History to keep.  [default: a week]"
+)
 @protected
 @click.option("--require-encryption", is_flag=True, help="Refuse nodes and programs that don't encrypt.")
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
@@ -108,6 +116,9 @@ def serve(
     replace_after: float,
     forget_after: float,
     max_dict_bytes: int | None,
+    archive: str | None,
+    archive_interval: float,
+    archive_retain: float,
     protection: Protection,
     require_encryption: bool,
     http_token_file: Path | None,
@@ -150,9 +161,12 @@ def serve(
         forget_after=forget_after,
         require_encryption=require_encryption,
         max_dict_bytes=max_dict_bytes,
+        archive_interval=archive_interval,
+        archive_retain=archive_retain,
     )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
-    server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count, "zone": zone})
+    node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
+    server.run(name, directory, http, http_token_file, options, node)
 
 
 # -- main -------------------------------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ _ADDED_BY_PATRONI: Final = ("namespace", "name", "scope", "loop_wait", "patronic
 
 _MEMBER_ONLY: Final = (
     "data_dir", "address", "listen", "peers", "join", "discover", "voter", "voter_count", "zone", "leader_priority",
+    "archive",
 )  # fmt: skip
 
 
@@ -46,6 +47,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     voter_count: int | None = None
     zone: str | None = None
     leader_priority: int | None = None
+    archive: str | None = None
     connect: str | list[str] | None = None
     secret: str | list[str] | None = None
     secret_file: str | list[str] | None = None

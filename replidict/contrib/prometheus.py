@@ -106,6 +106,7 @@ class Collector(registry.Collector):
             ("read_only", "Whether this node has lost its files, and refuses writes", status.read_only is not None),
             ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
             ("other_cluster", "Whether this node has noticed a second cluster", bool(status.other_cluster)),
+            ("archive_lag_seconds", "Age of the oldest change that is not in the archive yet", status.archive_lag),
             ("peers", "Other members", len(status.peers)),
             ("peers_connected", "Other members it is connected to", len(status.connected)),
         ):

@@ -27,6 +27,7 @@ from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
+from replidict.protocol.peer_messages import Archived
 from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.founding import Newcomer
@@ -139,6 +140,9 @@ class RaftNode(DictCopy, EngineListener):
         self.other_cluster: dict[str, float] = {}
         """The addresses at which `discover=` has found a second cluster, each with the time until which it is reported.
         Other threads read this dict, so it is replaced, never changed."""
+        self.archived: dict[str, tuple[float, Archived]] = {}
+        """What each member has last said about the archive, and when (see `node.archiving`)."""
+        self.archive_lag: Callable[[], float | None] = lambda: None
         self.newcomer: Newcomer | None = None
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
         if store.promises is not None:
@@ -210,6 +214,10 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def release_refusal(self, address: str, release: Release) -> str | None:
         return self.feature_level.meet(address, release)
+
+    @override
+    def on_archived(self, address: str, message: Archived) -> None:
+        self.archived[address] = self.engine.clock(), message
 
     @override
     def awaits_commit(self) -> bool:
@@ -560,6 +568,7 @@ class RaftNode(DictCopy, EngineListener):
             voter_zones=tuple(sorted(zones[address] for address in zones.keys() & members.voters)),
             waiting_for=None if newcomer is None else newcomer.waiting_for,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
+            archive_lag=self.archive_lag(),
             other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),
         )
         return self._with_faults(status)

@@ -81,6 +81,8 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     zone: str | None = None
     other_secrets: list[bytes] = []
     """What follows `secret` if the argument is a list."""
+    archive: str | None = None
+    """An absolute path, or a URL that may contain credentials."""
 
     @property
     def security(self) -> SecuritySettings:

@@ -375,6 +375,17 @@ class LinksAre(_Message, frozen=True, tag=20):
     """How large a dict the sender can hold, or 0 if it has no limit (see `node.size_limit`)."""
 
 
+class Archived(_Message, frozen=True, tag=21):
+    """Sent regularly by the member that uploads (see `node.archiving`). Release 0.4.0 doesn't know it."""
+
+    index: Number
+    """The archive has every change to the dict up to this entry, unless that is in a gap."""
+    gap: Number
+    """The last entry of the latest gap that the sender could not fill, or 0."""
+    needs_log_after: Number
+    """The entries after this one may still have to be uploaded."""
+
+
 Message = (
     RequestVote
     | VoteReply
@@ -396,6 +407,7 @@ Message = (
     | MembersRequest
     | MembersReply
     | LinksAre
+    | Archived
 )
 
 LeaderReply = ReadIndexReply | ChangeReply | MembersReply

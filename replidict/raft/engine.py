@@ -152,6 +152,7 @@ class Engine(SyncObj):
             msg.MembersReply: outbox.on_reply,
             msg.MembersAre: self._on_members_are,
             msg.LinksAre: self._on_links_are,
+            msg.Archived: lambda peer, message: self.listener.on_archived(peer.address, message),
         }
         log.follow_configuration()
 

@@ -131,9 +131,10 @@ class Newcomer:
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
-    def round(self, listed: list[str], lookup_error: str) -> Round:
+    def round(self, listed: list[str], lookup_error: str, objection: Callable[[], str | None] = lambda: None) -> Round:
         """Make one attempt to become a member. `listed` is what `discover=` stands for at the moment, and
-        `lookup_error` says why that may be incomplete. A round must end before the next one begins."""
+        `lookup_error` says why that may be incomplete. `objection` returns what else a founding has to wait for, or
+        None. A round must end before the next one begins."""
         self._listed, self._lookup_error = listed, lookup_error
         answers = yield from self._survey()
         reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
@@ -147,7 +148,7 @@ class Newcomer:
             self._enter(self._as_founder(founded))
         elif members := [a for a, answer in answers.items() if isinstance(answer, NodeReport) and answer.cluster_id]:
             yield from self._join(members)
-        elif (obstacle := obstacle_to_founding(answers)) is not None:
+        elif (obstacle := obstacle_to_founding(answers) or objection()) is not None:
             self.waiting_for = obstacle
         else:
             yield from self._propose(list(answers), {report.node_id: report for report in reports}, withdrawn)

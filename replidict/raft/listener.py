@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from replidict.machine.outcomes import Changes, Outcome
+from replidict.protocol.peer_messages import Archived
 from replidict.version import Release
 
 
@@ -25,6 +26,9 @@ class EngineListener(Protocol):
 
     def release_refusal(self, address: str, release: Release) -> str | None:
         """Called with the release of a member that connects. Returns why it is refused, or None if it is accepted."""
+
+    def on_archived(self, address: str, message: Archived) -> None:
+        """Called when a member says how far the archive reaches."""
 
     def awaits_commit(self) -> bool:
         """Return whether a watcher or another caller on this node is waiting for the next commit."""

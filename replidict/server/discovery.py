@@ -33,6 +33,7 @@ from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
 from replidict.security import Security
 from replidict.server.discover_source import STOP_POLL, Lookups, Source, resolve
+from replidict.server.founding_guard import FoundingGuard
 from replidict.server.joining import Joiner
 from replidict.server.supersede_notifier import REQUEST_INTERVAL, notice_of, take_notice
 from replidict.storage.directory import InitialState
@@ -60,10 +61,20 @@ class _OtherCluster(NamedTuple):
 class Discovery(HelperThread):
     """The thread that asks the addresses of `discover=` for as long as the node runs."""
 
-    def __init__(self, node: RaftNode, security: Security, source: Source, voter: bool, voter_count: int) -> None:
+    def __init__(
+        self,
+        node: RaftNode,
+        security: Security,
+        source: Source,
+        voter: bool,
+        voter_count: int,
+        guard: FoundingGuard | None = None,
+    ) -> None:
+        """`guard` is None without `archive=`."""
         super().__init__(self._repeat, "discovery")
         self._node, self._security = node, security
         self._voter, self._voter_count = voter, voter_count
+        self._objection: Callable[[], str | None] = (lambda: None) if guard is None else guard.waiting_for
         self._address = node.engine.address
         self._timeout = Timeouts.of(node.engine.state.options).handshake
         self._lookups = Lookups(partial(resolve, source, self._address))
@@ -118,7 +129,7 @@ class Discovery(HelperThread):
 
     def _try_to_enter(self, newcomer: Newcomer) -> None:
         """Run one round of the newcomer (rule 1)."""
-        steps = newcomer.round(*self._lookups.result(self._check_running))
+        steps = newcomer.round(*self._lookups.result(self._check_running), self._objection)
         result: object = None
 
         def advance(result: object) -> Ask | Join | None:

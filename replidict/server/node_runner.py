@@ -21,15 +21,19 @@ from pysyncobj.node import Node as NodeName
 from typing_extensions import override
 
 from replidict.archive.stamps import Stamper
+from replidict.archive.upload import Uploader
+from replidict.archive.urls import place_at
 from replidict.client import Client
 from replidict.copy.dict_copy import STUCK_POLL
 from replidict.copy.runner import ThreadRunner, open_runners
 from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
 from replidict.machine.codec import Codec
 from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
+from replidict.node.archiving import Archiving
 from replidict.node.backups import Automatic, Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
+from replidict.node.upload_origin import NodeOrigin
 from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.discovery_messages import Promises
@@ -48,6 +52,7 @@ from replidict.server.attached_processes import AttachedProcesses, NodeProcessSt
 from replidict.server.connected_processes import CONNECTED_MAX, ConnectedProcesses
 from replidict.server.discover_source import Source
 from replidict.server.discovery import Discovery
+from replidict.server.founding_guard import FoundingGuard
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
 from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import supersede_notifiers
@@ -192,11 +197,19 @@ class NodeRunner(ThreadRunner):
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
             self._helpers.append(self._automatic)
+            self._archiving = guard = None
+            if settings.archive is not None:
+                origin = NodeOrigin(self.node, self.history, self.backups, self.path)
+                archive = place_at(settings.archive)
+                self._archiving = Archiving(self.node, self.history, Uploader(archive, origin, options))
+                self._helpers.append(self._archiving)
+                guard = FoundingGuard(archive)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if (listed := settings.discover) is not None:
                     given = listed.copy if listed or source is None else source
-                    self._helpers.append(Discovery(self.node, security, given, settings.voter, settings.voter_count))
+                    discovery = Discovery(self.node, security, given, settings.voter, settings.voter_count, guard)
+                    self._helpers.append(discovery)
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
                     self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
@@ -335,7 +348,10 @@ class NodeRunner(ThreadRunner):
 
     @override
     def _hand_over(self) -> None:
-        """With `discover`, keep running until leadership and this node's vote have moved, if they can."""
+        """Upload the last changes. With `discover`, keep running until leadership and this node's vote have moved, if
+        they can."""
+        if self._archiving is not None:
+            self._archiving.finish()
         node, deadline = self.node, clock() + HAND_OVER_WITHIN
         if node.engine.state.members.autopilot is None:
             return
@@ -576,4 +592,6 @@ def _found(directory: Directory, settings: NodeSettings) -> InitialState:
             f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
             "give join= again, or, to found a cluster instead, an empty directory"
         )
+    if settings.archive is not None and len(settings.founders) == 1:
+        FoundingGuard(place_at(settings.archive)).check(directory.path, settings.timeout)
     return founded_by(settings.founders)

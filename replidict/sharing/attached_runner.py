@@ -28,6 +28,7 @@ from pathlib import Path
 
 from typing_extensions import override
 
+from replidict.archive.urls import shown
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine.codec import Codec, FaithfulCodec
 from replidict.options import HAND_OVER_WITHIN, NO_NETWORK, Options
@@ -229,6 +230,12 @@ class AttachedRunner(RemoteRunner):
                         "programs that share the dict, then start them"
                     )
                     self._log_throttle.log(name, clock(), why)
+            if wanted.archive not in (None, (reply.settings or wanted).archive):
+                why = (
+                    f"the node of this shared dict doesn't upload to {shown(wanted.archive)}: to change its archive=, "
+                    "stop all programs that share the dict, then start them"
+                )
+                self._log_throttle.log("archive", clock(), why)
         self._link.identify(reply)
         self._learn(reply)
         return None

@@ -13,6 +13,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from replidict import StorageError
 from replidict.archive.files import listing
 from replidict.archive.urls import place_at, shown, upload_location
+from tests.support.concurrency import run
 
 SEGMENT = "000000000001-000000000002-20260101T000000Z.log"
 
@@ -88,6 +89,27 @@ def test_a_driver_cannot_reveal_credentials():
         place_at(url).read("a")
     told = "".join(traceback.format_exception(caught.value)) + str(place_at(url)) + repr(place_at(url))
     assert "hunter" not in told and "sesame" not in told
+
+
+AT_EXIT = """
+import asyncio, atexit, fsspec, fsspec.asyn
+from replidict.archive.urls import place_at
+
+class LooksUp(fsspec.asyn.AsyncFileSystem):
+    async def _cat_file(self, path):
+        await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 80)
+        return b"found"
+
+fsspec.register_implementation("lookup", LooksUp)
+place = place_at("lookup://bucket")
+place.read("a")
+atexit.register(lambda: print(place.read("a").decode()))
+"""
+
+
+def test_a_driver_can_connect_while_the_program_exits():
+    """That is when a dict that was left open makes its last upload."""
+    assert run(AT_EXIT).stdout == "found\n"
 
 
 @pytest.mark.parametrize("missing", ["fsspec", "driver"])

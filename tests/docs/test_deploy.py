@@ -19,6 +19,7 @@ from kubernetes_validate import validate
 
 from replidict.copy.runner import REVOKE_TIMEOUT
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
+from replidict.node.archiving import FINISH_WITHIN
 from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.namespaces import run_in_namespaces
@@ -41,7 +42,7 @@ def on_loopback(text: str, root: Path, raft: list[str]) -> str:
     """Adapt a container's command or setting to this machine, which has other paths and host names."""
     for name, port in zip(NODES, raft, strict=True):
         text = text.replace(f"{name}:9001", f"localhost:{port}").replace(f"/secrets/{name}.", "/secrets/localhost.")
-    return text.replace("/secrets/", f"{root}/secrets/")
+    return text.replace("/secrets/", f"{root}/secrets/").replace(" /archive", f" {root}/archive")
 
 
 def make_secrets(folder: Path, name: str) -> subprocess.CompletedProcess[str]:
@@ -272,5 +273,5 @@ def test_a_pod_that_stops_still_serves_for_a_while() -> None:
     """A pod goes on serving until the service sends it no more connections. Then it has enough time to stop."""
     command, seconds = POD["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert command == "sleep"
-    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + 2 * REVOKE_TIMEOUT
+    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + FINISH_WITHIN + 2 * REVOKE_TIMEOUT
     assert needed < POD["terminationGracePeriodSeconds"]

@@ -101,6 +101,9 @@ function figures({status, disk_bytes}) {
     ["Locks held", count(status.locks)],
     ["Watchers", count(status.watchers)],
   ];
+  if (status.archive_lag !== null) {
+    shown.push(["Archive", status.archive_lag ? `${duration(status.archive_lag)} behind` : "up to date"]);
+  }
   if (status.certificate_ends) {
     shown.push(["Certificate expires", new Date(1000 * status.certificate_ends).toISOString().slice(0, 10)]);
   }

@@ -1,0 +1,272 @@
+"""A member's share in `archive=`: whether it is the one that uploads, when it does, and how far the archive is behind.
+
+`archive.upload` decides what is uploaded. It is safe without these rules, which only avoid doing the work twice.
+
+Rules:
+
+1. The leader uploads, and tells the others regularly how far the archive reaches (`Archived`). It stops telling them
+   while its uploads fail or hang.
+2. Another member uploads only if neither the leader nor a member with a lower name has told it that for a while. So
+   uploads go on without a leader, or if the leader has no `archive=` or can't reach the archive.
+3. Only changes to the dict are worth an upload. Other entries, such as renewals of leases, go along with the next one.
+4. A new member may lack the entries that the archive needs next. It then uploads a snapshot, and announces the gap.
+   The other members fill the gap from their local history, one after the other.
+5. Only a worker thread touches the archive. Nothing waits for it, except `finish`, and that only for a few seconds.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
+
+from typing_extensions import override
+
+from replidict.archive.upload import Uploader
+from replidict.errors import ReplidictError
+from replidict.machine.outcomes import Changes, Outcome
+from replidict.node.local_history import LocalHistory
+from replidict.node.raft_node import RaftNode
+from replidict.protocol.peer_messages import Archived
+from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.threads import OWN_THREADS, Call, HelperThread, Latch, OwnThread, clock
+
+logger = Logger(__name__)
+
+ARCHIVE_LEVEL = 5
+"""A peer whose release has a lower level doesn't know `Archived`."""
+
+TICK = 0.02, 1.0  # the shortest and the longest time between two looks at the node, in seconds
+RETRY_AFTER = 1.0  # the shortest pause after a failure, in seconds
+LATE_AFTER = 3.0  # a lag of two intervals and this many seconds is logged
+PENDING_MAX = 1000  # during a long outage, further changes are noted together with the last one
+FINISH_WITHIN = 5.0  # how long `close` waits for the last upload, in seconds
+
+INCIDENTAL_ROWS = ("clock", "lease:", "lock:", "waiting:", "session", "size_limit", "term_ids")
+"""How the system rows begin that change while the dict is idle, or only describe running processes (rule 3)."""
+
+
+class _Pending(NamedTuple):
+    """A change at or before the log entry `until`, which is not known to be in the archive."""
+
+    until: int
+    since: float
+
+
+class _View(NamedTuple):
+    """What the node's thread has reported."""
+
+    applied: int
+    may_upload: bool
+    rank: int
+    """The node's position among the members, by name."""
+
+
+class Archiving(HelperThread):
+    """The thread that has a member upload when it is its turn."""
+
+    def __init__(self, node: RaftNode, history: LocalHistory, uploader: Uploader) -> None:
+        """Call this before the node's thread starts."""
+        super().__init__(self._repeat, "archive")
+        self._node, self._history, self._uploader = node, history, uploader
+        options = node.engine.state.options
+        self._interval = options.archive_interval
+        self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
+        self._quiet = 3 * TICK[1] + 4 * options.election_timeout  # how long an announcement counts (rule 2)
+        self._log_throttle = LogThrottle(node.engine.address)
+        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
+        self._worker = OwnThread(self._work, f"{OWN_THREADS}upload")
+        self._job: Call[None] | None = None
+        self._upload_at, self._fill_at, self._lag_logged_at = -inf, inf, -inf
+        self._problem: str | None = None  # why the last job has failed
+        self._archived = self._gap = self._needs_log_after = 0  # as in `Archived`
+        self._uploaded = self._gap_tried = 0  # written by the worker
+        self._finished: Latch | None = None
+        self._row_changes = 0
+        self._opened_at = self._looked_at = clock()
+        self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
+        self._pending: deque[_Pending] = deque()
+        history.keep_after("archive", 0)
+        node.observers += (self,)
+        node.archive_lag = self.lag
+
+    # -- in any thread ------------------------------------------------------------------------------------------------
+
+    def lag(self) -> float:
+        """Return `Status.archive_lag`."""
+        since = self._looked_at if self._seen != self._changes() else None  # read this first: `_look` writes it last
+        with suppress(IndexError):
+            since = self._pending[0].since
+        return 0.0 if since is None else max(clock() - since, 1e-6)
+
+    def _changes(self) -> tuple[int, int]:
+        return self._node.machine.revision, self._row_changes
+
+    def finish(self) -> None:
+        """Upload what is missing, unless another member will. Waits for at most `FINISH_WITHIN` seconds."""
+        if not self.begun or self._stopping.is_set:
+            return
+        self._finished = finished = Latch()
+        self._wakes.put(None)
+        if self._stopping.is_set or finished.wait(FINISH_WITHIN):
+            return
+        self._report_unfinished(f"the upload has not ended within {FINISH_WITHIN:g} s")
+
+    def _report_unfinished(self, why: str) -> None:
+        logger.warning(
+            "%s: is closed, although the archive %s lacks its changes of the last %.0f s: %s",
+            self._node.engine.address, self._uploader, self.lag(), why,
+        )  # fmt: skip
+
+    @override
+    def stop(self) -> None:
+        super().stop()
+        self._uploader.stop()
+        self._wakes.put(None)
+
+    # -- in the node's thread -----------------------------------------------------------------------------------------
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Do nothing: the revision shows whether keys have changed."""
+
+    def on_changes(self, changes: Changes) -> None:
+        """Count changes that have no revision, such as a revoked token or a new ttl."""
+        self._row_changes += not all(name.startswith(INCIDENTAL_ROWS) for name in changes.system_rows)
+
+    def on_snapshot_installed(self) -> None:
+        """Count a snapshot as a change."""
+        self._row_changes += 1
+
+    def _look(self, works: bool) -> _View:
+        """Note new changes and the others' announcements, and announce the archive's end if `works` (rules 1 and 2)."""
+        node, state, now = self._node, self._node.engine.state, clock()
+        if (changes := self._changes()) != self._seen:
+            since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._looked_at
+            self._pending.append(_Pending(state.last_applied, since))
+        self._seen, self._looked_at = changes, now
+        is_closing, is_next = self._finished is not None, now >= self._opened_at + self._quiet
+        is_next |= is_closing
+        for peer in state.peers.values():
+            if (heard := node.archived.get(peer.address)) is not None and now < heard[0] + self._quiet:
+                self._archived, self._gap = max(self._archived, heard[1].index), max(self._gap, heard[1].gap)
+                self._needs_log_after = max(self._needs_log_after, heard[1].needs_log_after)
+                if is_closing:
+                    is_next &= not peer.connected
+                else:
+                    is_next &= peer.address != state.leader and peer.address > state.address
+        self._archived = max(self._archived, self._uploaded)
+        self._needs_log_after = max(self._needs_log_after, self._uploader.needs_log_after)
+        while self._pending and self._pending[0].until <= self._archived:
+            self._pending.popleft()
+        may_upload = (state.is_leader or is_next) and node.loaded_at is not None and self._uploader.is_ready()
+        if may_upload and works:
+            reached = self._archived if self._pending else state.last_applied
+            message = Archived(state.term, reached, self._uploader.gap, self._needs_log_after)
+            for peer in state.peers.values():
+                if peer.release is not None and peer.release.level >= ARCHIVE_LEVEL:
+                    node.engine.outbox.send(peer, message)
+        return _View(state.last_applied, may_upload, sum(name < state.address for name in state.members.all))
+
+    # -- in this thread -----------------------------------------------------------------------------------------------
+
+    def _repeat(self) -> None:
+        try:
+            self._worker.start()
+            while not self._stopping.is_set:
+                with suppress(ReplidictError):  # the node is stuck or has stopped, and reports that itself
+                    self._step()
+                with suppress(Empty):
+                    self._wakes.get(timeout=self._tick)
+        finally:
+            self._jobs.put(None)
+            if self._finished is not None:
+                self._finished.set()
+        self._worker.join(None if self._job is None else TICK[0])
+
+    def _step(self) -> None:
+        finished = self._finished  # read this first, so that the view includes all writes before `finish`
+        has_failed = self._job is not None and self._job.done() and not self._end_job(self._job)
+        works = self._problem is None and (self._job is None or clock() < self._uploader.overdue_at)
+        view = self._node.call_and_wait(partial(self._look, works))
+        self._history.keep_after("archive", self._needs_log_after)
+        self._log_lag(view)
+        if finished is not None and not finished.is_set:
+            if has_failed and self._pending:
+                self._report_unfinished(str(self._problem))
+            if has_failed or not (view.may_upload and self._pending):
+                finished.set()
+            else:
+                self._upload_at = -inf
+        if self._job is None and (job := self._next_job(view)) is not None:
+            self._job = Call(job, partial(self._wakes.put, None))
+            self._jobs.put(self._job)
+
+    def _next_job(self, view: _View) -> Callable[[], None] | None:
+        now, uploader = clock(), self._uploader
+        if not view.may_upload:
+            uploader.forget()  # another member changes the archive meanwhile
+        elif self._pending:
+            if now >= self._upload_at:
+                self._upload_at = now + self._interval - self._tick
+                return partial(self._upload, view.applied)
+            if self._problem is not None:
+                return None
+        if view.may_upload and now >= uploader.tidy_at:
+            return uploader.tidy
+        if not self._gap_tried < self._gap <= view.applied:
+            self._fill_at = inf
+        elif now >= (due := min(self._fill_at, now + view.rank * TICK[1])):
+            self._fill_at = now + max(self._interval, RETRY_AFTER)
+            return partial(self._fill, self._gap)
+        else:
+            self._fill_at = due
+        return None
+
+    def _end_job(self, job: Call[None]) -> bool:
+        """Log the outcome of a job that has ended. Returns whether it has succeeded."""
+        self._job, error = None, job.exception()
+        if error is None:
+            if self._problem is not None:
+                logger.info("%s: the archive %s works again", self._node.engine.address, self._uploader)
+            self._problem = None
+            return True
+        self._problem = str(error) if isinstance(error, ReplidictError | OSError) else repr(error)
+        self._upload_at = max(self._upload_at, clock() + RETRY_AFTER)
+        if not self._stopping.is_set:
+            text = f"could not update the archive {self._uploader}, and will try again. Writes go on: {self._problem}"
+            self._log_throttle.log("the archive", clock(), text, logging.ERROR)
+        return False
+
+    def _log_lag(self, view: _View) -> None:
+        now, lag = clock(), self.lag()
+        self._log_throttle.tick(now)
+        if lag < 2 * self._interval + LATE_AFTER or self._problem is not None or now < self._lag_logged_at + 60:
+            return
+        if self._job is not None:
+            why = "an upload is slow or hangs. Writes go on"
+        elif view.may_upload or self._node.loaded_at is None:
+            return
+        else:
+            why = "see the log of the leader, and check that every member has archive="
+        self._lag_logged_at = now
+        logger.warning("%s: the archive %s is %.0f s behind: %s", self._node.engine.address, self._uploader, lag, why)
+
+    # -- in the worker ------------------------------------------------------------------------------------------------
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job.run()
+
+    def _upload(self, index: int) -> None:
+        self._uploader.upload(index, in_a_hurry=self._finished is not None)
+        self._uploaded = index
+
+    def _fill(self, gap: int) -> None:
+        self._uploader.fill()
+        self._gap_tried = gap

@@ -1,0 +1,68 @@
+"""`NodeOrigin`: what the uploader reads from a running node."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from typing_extensions import override
+
+from replidict.archive.upload import NodeFacts, UploadOrigin
+from replidict.copy.waiting import Waiter, run
+from replidict.node.backups import Backups
+from replidict.node.local_history import LocalHistory
+from replidict.node.raft_node import RaftNode
+from replidict.protocol.peer_messages import Entry
+from replidict.storage.directory import FILE_NAME, remove
+from replidict.storage.snapshot import Snapshot
+
+UPLOADING = "uploading-"
+"""How the name of a snapshot begins that is in the node's directory until it has been uploaded."""
+
+
+class NodeOrigin(UploadOrigin):
+    """A node, as seen from the thread that uploads."""
+
+    def __init__(self, node: RaftNode, history: LocalHistory, backups: Backups, directory: Path) -> None:
+        """`directory` is the node's. If a process was killed while it uploaded a snapshot, this removes the file."""
+        self._node, self._history, self._backups, self._directory = node, history, backups, directory
+        for left in directory.glob(f"{UPLOADING}*"):
+            remove(left)
+
+    @override
+    def facts(self) -> NodeFacts:
+        node, machine = self._node, self._node.machine
+        identity = machine.system_rows.get("identity", b"").decode()
+        return NodeFacts(identity, node.store.identity.cluster_id, machine.applied_index, machine.revision)
+
+    @override
+    def replays_from_start(self) -> bool:
+        """`restore` and `recover` raise the revision without a log entry, to a number that is made from the time."""
+        return self._node.machine.revision < 2**40
+
+    @override
+    def snapshot_bytes(self) -> int:
+        return (self._directory / FILE_NAME).stat().st_size
+
+    @override
+    def term_id(self, index: int) -> str | None:
+        return self._node.machine.term_ids.at(index)
+
+    @override
+    def catch_up(self) -> None:
+        run(self._node, Waiter.read_barrier, self._node.timeout, True)
+
+    @override
+    def entries_after(self, index: int) -> list[Entry] | None:
+        return self._history.entries_after(index)
+
+    @override
+    @contextmanager
+    def snapshot(self) -> Iterator[Snapshot]:
+        path = self._directory / f"{UPLOADING}{secrets.token_hex(4)}"
+        try:
+            yield self._backups.write(path, self._directory)
+        finally:
+            remove(path)

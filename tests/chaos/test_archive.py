@@ -1,0 +1,74 @@
+"""All machines and their disks are destroyed under load, and the cluster is restored from its archive."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from replidict import ReplicatedDict, ReplidictError
+from tests.support.archives import s3_server
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.serving import Serve, all_closed, code, run, status
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
+
+
+@pytest.mark.parametrize(("kind", "machines"), [("folder", 3), ("s3", 2)])
+def test_all_machines_are_lost(tmp_path, kind, machines):
+    """The restored dict has all writes up to some point, including every one that was older than the lag. The keys in
+    the URL appear nowhere."""
+    with ExitStack() as ends:
+        archive, settings = str(tmp_path / "archive"), {}
+        if kind == "s3":
+            archive, settings = "s3://dummy:dum/my-secret@bucket/dict", ends.enter_context(s3_server())
+            settings["PYTHONWARNINGS"] = "default"
+        addresses = free_addresses(6)
+        raft, settings["REPLIDICT_ARCHIVE"] = addresses[:machines], archive
+        common = ["--archive-interval=0.2", *(f"--peer={address}" for address in raft)]
+        nodes = [
+            Serve(
+                tmp_path, f"node{n}", f"--addr={raft[n]}", f"--http={addresses[3 + n]}", *common, environment=settings
+            )
+            for n in range(machines)
+        ]
+        ends.enter_context(all_closed(nodes))
+        for node in nodes:
+            node.start()
+        d = ends.enter_context(ReplicatedDict.connect(raft, timeout=60))
+        acknowledged = []
+
+        def write():
+            with suppress(ReplidictError):
+                while True:
+                    d[len(acknowledged)] = "x" * 100
+                    acknowledged.append(True)
+                    time.sleep(0.005)
+
+        def has_moved_on():
+            return time.monotonic() - since > status(f"http://{addresses[3]}")["archive_lag"]
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        ends.callback(writer.join)
+        ends.callback(d.close)
+        wait_until(lambda: len(acknowledged) > 50, "there is load")
+        d.transfer_leadership(next(address for address in raft if address != d.status().leader))
+        safe = len(acknowledged)
+        assert code(f"http://{addresses[3]}/kv/absent") == 404  # a linearizable read, so that node has these writes
+        since = time.monotonic()
+        wait_until(has_moved_on, "the lag is shorter than the age of these writes")
+        for node in nodes:
+            node.end(signal.SIGKILL)
+            shutil.rmtree(tmp_path / f"{node.name}.replidict")
+
+        done = run("restore", archive, str(tmp_path / "restored"), variables=settings)
+        assert done.returncode == 0, done.stderr
+        with ReplicatedDict(tmp_path / "restored") as restored:
+            assert list(restored) == list(range(len(restored))) and safe <= len(restored) <= len(acknowledged) + 1
+        assert "my-secret" not in "".join([done.stdout, done.stderr, *(node.log for node in nodes)])

@@ -1,0 +1,254 @@
+"""`archive=` with real nodes: who uploads and when, what a failing archive costs, and founding over an archive."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import sys
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from replidict import Archive, HistoryLost, LeaseLost, Options, ReplicatedDict, StorageError
+from replidict.contrib.prometheus import Collector
+from replidict.node import archiving
+from replidict.server import node_runner
+from tests.support.archives import FragileFolder, Weather, files_in
+from tests.support.clusters import cluster, credentials, free_addresses, leader_of, node_of, open_member, wait_until
+from tests.support.command import out
+from tests.support.internals import runner_of
+
+OFTEN = Options(archive_interval=0.05, election_timeout=3.0)
+RARELY = replace(OFTEN, archive_interval=1000)
+
+
+@pytest.fixture
+def archive(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def weather(monkeypatch):
+    """What happens to the requests of all nodes. Hanging ones are released at the end."""
+    weather = Weather()
+    monkeypatch.setattr(node_runner, "place_at", lambda location: FragileFolder(Path(location), weather))
+    monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
+    yield weather
+    weather.answers.set()
+
+
+def uploaded(*nodes):
+    """Wait until these nodes have all writes, and know that the archive has them."""
+    for node in nodes:
+        node.barrier(timeout=60)
+    wait_until(lambda: all(node.status().archive_lag == 0 for node in nodes), "the archive is up to date")
+
+
+def has_every_revision(archive, last):
+    """Whether the archive has each state of a dict whose key `n` is the revision."""
+    try:
+        return [version.value for version in Archive(archive).history("n")] == list(range(1, last + 1))
+    except (StorageError, UserWarning):  # there is a gap
+        return False
+
+
+def count(d, times):
+    for _ in range(times):
+        d.increment("n", timeout=60)
+
+
+def test_without_an_archive_there_is_no_lag(d):
+    assert d.status().archive_lag is None
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
+    """The lag shows a write that is not uploaded yet. A relative path also works for the node process."""
+    if share and sys.platform == "win32":
+        pytest.skip("processes can't share a dict")
+    monkeypatch.chdir(tmp_path)
+    with ReplicatedDict("node", archive="archive", share=share, options=RARELY) as d:
+        uploaded(d)
+        count(d, 3)
+        wait_until(lambda: d.status().archive_lag > 0, "the lag grows", 60 if share else 0)
+    assert has_every_revision("archive", 3)
+
+
+@pytest.mark.parametrize("snapshot_retain", [0, 3])
+def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
+    """Renewing a lease is not worth an upload, but a change without a revision is."""
+    with ReplicatedDict(
+        tmp_path / "node", archive=archive, options=replace(OFTEN, snapshot_retain=snapshot_retain)
+    ) as d:
+        count(d, 1)
+        uploaded(d)
+        files, index = files_in(archive), d.status().applied_index
+        while d.status().applied_index < index + 6:
+            with suppress(LeaseLost), d.lease(0.3):
+                time.sleep(0.4)
+        assert (files_in(archive), d.status().archive_lag) == (files, 0)
+        d.expire("n", 1000)
+        uploaded(d)
+        assert files_in(archive) != files
+    assert not [name for name in files_in(archive) if name.endswith(".db")]
+
+
+@pytest.mark.parametrize("fault", ["full", "hanging"])
+def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatch, caplog, fault):
+    """It is logged, the lag grows on every member, and the upload catches up without a gap."""
+    monkeypatch.setattr(archiving, "LATE_AFTER", 0.1)
+    with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
+        uploaded(*nodes)
+        term = nodes[0].status().term
+        if fault == "full":
+            weather.error = OSError(errno.ENOSPC, "No space left")
+        else:
+            weather.answers.clear()
+        count(nodes[0], 20)
+        wait_until(lambda: all(node.status().archive_lag > 0.3 for node in nodes), "the lag has grown")
+        wait_until(lambda: ("No space left" if fault == "full" else "slow or hangs") in caplog.text, "it is logged")
+        registry = CollectorRegistry()
+        registry.register(Collector(nodes[1]))
+        assert registry.get_sample_value("replidict_archive_lag_seconds") > 0.3
+        assert " s behind" in out(nodes[2], "status")
+        weather.error = None
+        weather.answers.set()
+        uploaded(*nodes)
+        assert has_every_revision(archive, 20) and nodes[0].status().term == term
+
+
+def test_closing_gives_up_on_a_hanging_archive(tmp_path, archive, weather, monkeypatch, caplog):
+    """The directory is free afterwards, and the next run uploads what was missing."""
+    monkeypatch.setattr(archiving, "FINISH_WITHIN", 0.1)
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
+        weather.answers.clear()
+        count(d, 3)
+    assert "is closed, although the archive" in caplog.text
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
+        weather.answers.set()
+        uploaded(d)
+    assert has_every_revision(archive, 3)
+
+
+def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weather):
+    """A member that began with a snapshot takes over while the archive is behind. An older member fills the gap."""
+    first, second = free_addresses(2)
+    how = {"archive": archive, "options": replace(RARELY, log_retain=1), **credentials()}
+    with ReplicatedDict(tmp_path / "old", address=first, **how) as old:
+        uploaded(old)
+        while node_of(old).store.log.start.index < 10:
+            count(old, 100)
+        with ReplicatedDict(tmp_path / "new", address=second, join=first, **how) as new:
+            wait_until(lambda: all(member.voter for member in old.members()), "the new member votes")
+            assert runner_of(new).history.entries_after(5) is None
+            old.transfer_leadership(second)
+            wait_until(
+                lambda: has_every_revision(archive, old["n"]) and len(files_in(archive)) > 2, "the gap is filled"
+            )
+
+
+def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
+    """That is the case while `archive=` is rolled out."""
+    addresses, options = free_addresses(3), Options(archive_interval=0.05)
+    with ExitStack() as opened:
+        nodes = [
+            opened.enter_context(open_member(tmp_path, addresses, number, options=options, **how))
+            for number, how in enumerate([{"leader_priority": 2}, *[{"archive": archive, "leader_priority": 0}] * 2])
+        ]
+        wait_until(lambda: nodes[0].status().is_leader, "the node without an archive leads")
+        count(nodes[0], 5)
+        uploaded(*nodes[1:])
+        assert has_every_revision(archive, 5)
+
+
+def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, monkeypatch):
+    weathers = []
+    monkeypatch.setattr(
+        node_runner, "place_at", lambda path: weathers.append(Weather()) or FragileFolder(Path(path), weathers[-1])
+    )
+    with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
+        for target in nodes[:2]:
+            uploaded(*nodes)
+            leader_of(nodes).transfer_leadership(target.status().address)
+            count(target, 1)
+            uploaded(*nodes)
+            before = [each.requests["write"] for each in weathers]
+            count(nodes[2], 3)
+            uploaded(*nodes)
+            wrote = [each.requests["write"] > was for each, was in zip(weathers, before, strict=True)]
+            assert wrote == [node is target for node in nodes]
+    assert has_every_revision(archive, 8)
+
+
+@pytest.fixture
+def lost(tmp_path, archive):
+    """The archive of a dict that was lost."""
+    with ReplicatedDict(tmp_path / "node", archive=archive) as d:
+        count(d, 2)
+    shutil.rmtree(tmp_path / "node")
+    return archive
+
+
+def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
+    """Each restored cluster has a part of its own, which readers get. An earlier part can be named."""
+    with pytest.raises(StorageError, match=r"has data.*replidict restore"):
+        ReplicatedDict(tmp_path / "node", archive=lost)
+    [part], files = lost.iterdir(), files_in(lost)
+    for expected, name in enumerate(["node", "again"], 3):
+        ReplicatedDict.restore(lost, tmp_path / name)
+        with ReplicatedDict(tmp_path / name, archive=lost) as d:
+            assert d.increment("n") == expected
+    assert (Archive(lost).at(None)["n"], Archive(part).at(None)["n"]) == (4, 2)
+    with pytest.raises(HistoryLost, match=rf"earlier part.*{part.name}"):
+        Archive(lost).at(1)
+    assert [name for name in files_in(lost) if name.startswith(part.name)] == files
+
+
+@pytest.mark.parametrize("fault", ["denied", "hanging"])
+def test_a_single_node_does_not_start_without_seeing_the_archive(tmp_path, archive, weather, fault):
+    """A node that has data does."""
+    ReplicatedDict(tmp_path / "old").close()
+    weather.error = PermissionError("denied")
+    with ReplicatedDict(tmp_path / "old", archive=archive) as d:
+        d["a"] = 1
+    if fault == "hanging":
+        weather.answers.clear()
+    with pytest.raises(StorageError, match=r"can't be read \((denied|no answer).*replidict restore"):
+        ReplicatedDict(tmp_path / "node", archive=archive, timeout=0.1)
+
+
+def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
+    addresses = free_addresses(2)
+    how = {"discover": addresses, "voter_count": 2, "archive": lost, "options": OFTEN, **credentials()}
+    with ReplicatedDict(tmp_path / "second", address=addresses[1], **how) as second:
+        with ReplicatedDict(tmp_path / "empty", address=addresses[0], **how) as first:
+            for node in (first, second):
+                wait_until(lambda node=node: "has data" in node.status().waiting_for, "it names the archive")
+            assert "replidict restore" in first.status().waiting_for
+        ReplicatedDict.restore(lost, tmp_path / "first", address=addresses[0])
+        with ReplicatedDict(tmp_path / "first", address=addresses[0], **how):
+            assert second.increment("n", timeout=60) == 3
+            uploaded(second)
+    assert Archive(lost).at(None)["n"] == 3
+
+
+def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
+    [address] = free_addresses(1)
+    with ReplicatedDict(
+        tmp_path / "node", address=address, discover=address, voter_count=1, archive=archive, **credentials()
+    ) as d:
+        count(d, 1)
+    assert has_every_revision(archive, 1)
+
+
+def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):
+    files = files_in(lost)
+    with cluster(tmp_path, 2, archive=lost, options=OFTEN) as nodes:
+        count(nodes[0], 1)
+        wait_until(lambda: "replidict restore" in caplog.text, "the error is logged")
+        assert all(node.status().archive_lag > 0 for node in nodes)
+    assert files_in(lost) == files

@@ -1,0 +1,93 @@
+"""Archives that fail, and a real S3 server on loopback."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from replidict.archive.places import Folder
+from tests.support.clusters import free_addresses, wait_until
+
+
+class Weather:
+    """What happens to the requests to a `FragileFolder`."""
+
+    def __init__(self) -> None:
+        self.error: OSError | None = None
+        self.answers = threading.Event()
+        """Requests hang while this is not set."""
+        self.answers.set()
+        self.requests: Counter[str] = Counter()
+
+
+class FragileFolder(Folder):
+    """A folder whose requests are counted, and can fail or hang."""
+
+    def __init__(self, path: Path, weather: Weather) -> None:
+        super().__init__(path)
+        self._weather = weather
+
+    def _request(self, kind: str) -> None:
+        self._weather.requests[kind] += 1
+        self._weather.answers.wait()
+        if self._weather.error is not None:
+            raise self._weather.error
+
+    def folders(self):
+        self._request("list")
+        return super().folders()
+
+    def write(self, name, content):
+        self._request("write")
+        super().write(name, content)
+
+    def sub(self, name):
+        return FragileFolder(self.path / name, self._weather)
+
+
+def files_in(folder: Path) -> list[str]:
+    return sorted(Folder(folder).names())
+
+
+def s3_settings(address: str) -> dict[str, str]:
+    """Return the environment variables with which s3fs talks to this address, and to no other."""
+    return {
+        "AWS_ENDPOINT_URL": f"http://{address}",
+        "FSSPEC_S3_ENDPOINT_URL": f"http://{address}",
+        "AWS_ACCESS_KEY_ID": "dummy",
+        "AWS_SECRET_ACCESS_KEY": "dummy",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "NO_PROXY": "*",
+        "no_proxy": "*",
+    }
+
+
+@contextmanager
+def s3_server() -> Iterator[dict[str, str]]:
+    """Run moto with an empty bucket called `bucket`. Yields the environment variables for its clients."""
+    [address] = free_addresses(1)
+    command = [sys.executable, "-m", "moto.server", "--host", "127.0.0.1", "--port", address.rpartition(":")[2]]
+    settings = s3_settings(address)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def has_bucket() -> bool:
+        assert server.poll() is None, "the S3 server has ended"
+        try:
+            opener.open(urllib.request.Request(f"http://{address}/bucket", method="PUT"), timeout=60).close()
+        except OSError:
+            return False
+        return True
+
+    with subprocess.Popen(command, env=settings, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+        try:
+            wait_until(has_bucket, "the S3 server has a bucket")
+            yield settings
+        finally:
+            server.kill()
