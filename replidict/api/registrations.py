@@ -314,7 +314,7 @@ class Registration(BaseRegistration[V]):
 
         Raises:
             OutcomeUnknown: The value was not stored within the dict's timeout. It will be, as soon as that is possible.
-            EncodingError, DiskFull: The value can't be stored. The registration keeps its previous value.
+            EncodingError, DictFull, DiskFull: The value can't be stored. The registration keeps its previous value.
             LeaseLost: The registration is closed, or belongs to the parent of this process.
             ClosedError, StorageError: The node has stopped.
 

@@ -736,6 +736,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             EncodingError: The key or value can't be stored without loss, or is too large; nothing was changed.
             LockLost: The lock given as `fence` is no longer held; nothing was changed.
             LeaseLost: The lease has ended; nothing was changed.
+            DictFull: The write would take the dict past its size limit; nothing was changed.
             NotCommitted: The write was not applied and never will be; it is safe to try again.
             OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; to find out,
                 read the value with `linearizable=True` from this dict, before you close it.
@@ -1161,8 +1162,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 are stored like other keys, and a `UserWarning` is issued. Use `set_many` to pass options.
 
         Raises:
-            OutcomeUnknown, DiskFull: As for `set`. If the command was split, the message says how many entries have
-                been stored.
+            OutcomeUnknown, DictFull, DiskFull: As for `set`. If the command was split, the message says how many
+                entries have been stored.
             EncodingError, NotCommitted, ClosedError, StorageError: As for `set`.
 
         Example:
@@ -1716,7 +1717,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             ValueError: `ttl` is not a positive number.
-            EncodingError, DiskFull: The key or the value can't be stored.
+            EncodingError, DictFull, DiskFull: The key or the value can't be stored.
             OutcomeUnknown: The key was not stored within the dict's timeout. If it is stored later, it is deleted.
             NotCommitted: With `keep_unknown=True`, the key is not copied, and could not be read in time.
             ClosedError, StorageError: The node has stopped.
