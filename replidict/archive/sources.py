@@ -227,7 +227,9 @@ class _NodeContents(Contents):
         """Return the index of the last entry that is known to be committed."""
         last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
         members: schema.Members = metadata["members"]
-        if len(members.voters) == 1 and not members.learners and not members.excludes(metadata["identity"]):
+        own: schema.Identity = metadata["identity"]
+        ids = [members.node_ids.get(name, name) for name in (*members.voters, *members.learners)]
+        if ids in ([own.node_id], [own.address]):
             changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
             if db.execute(changes, (members.index, *cmd.CONFIGURATIONS)).fetchone() is None:
                 known = last  # the only member commits whatever it has stored

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.machine import commands as cmd
+from replidict.storage.store import Store
 
 LEVEL = 5
 """From this feature level on, every leader stamps its writes."""
@@ -62,11 +63,9 @@ def stamp_of(command: bytes) -> Stamp | None:
 class Stamper:
     """Stamps the first write of each second, and of each term. Only the leader's thread uses it."""
 
-    def __init__(
-        self, level: Callable[[], int], cluster_ms: Callable[[], int], wall_clock: Callable[[], float]
-    ) -> None:
-        """`level` returns the cluster's feature level, and `cluster_ms` its time."""
-        self._level, self._cluster_ms, self._wall_clock = level, cluster_ms, wall_clock
+    def __init__(self, store: Store, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
+        """`cluster_ms` returns the cluster's time."""
+        self._store, self._cluster_ms, self._wall_clock = store, cluster_ms, wall_clock
         self._term = 0  # the term of the last stamp
         self._stamp = Stamp(0.0, 0.0, 0.0, 0)
         self._last = self._second = 0.0  # when the last write was appended, and when its second began
@@ -81,7 +80,8 @@ class Stamper:
         previous, self._last = self._last, now
         if previous <= now < self._second + 1 and term == self._term:
             return command
-        if self._level() < LEVEL:
+        # The file's level rises before the state's. A new cluster's rises only after its first write.
+        if self._store.format.level < LEVEL and self._store.pins.met_older:
             return command
         cluster_ms, unadjusted = self._cluster_ms(), 0.0
         if term != self._term:

@@ -25,13 +25,15 @@ from replidict.command.output import Failure, print_json, print_result, print_ta
 from replidict.errors import OutcomeUnknown, ReplidictError
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
 from replidict.operations.revert import Deviation
-from replidict.options import NO_NETWORK
+from replidict.options import NO_NETWORK, Options
 from replidict.runtime.paths import expand_home
 from replidict.security import member_of
 from replidict.storage import directory
 
 LISTED = 20
 """How many keys of each kind a dry run lists."""
+
+_KEEP_SNAPSHOTS = Options(snapshot_retain=1_000_000)  # the program may keep more than the default
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?) ?([smhd]|(?:sec|second|min|minute|hour|day)s?) ago")
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -153,7 +155,7 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
         path = expand_home(archive)
         if (address := directory.member_of(path)) == NO_NETWORK:
             try:
-                return ReplicatedDict(path, timeout=timeout)
+                return ReplicatedDict(path, timeout=timeout, options=_KEEP_SNAPSHOTS)
             except directory.InUseError:
                 return ReplicatedDict.attach(path, timeout=timeout, copy=False)
         node = address or node

@@ -130,6 +130,11 @@ class Backups:
         return schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
 
     @property
+    def has_stopped(self) -> bool:
+        """Whether the node has stopped, or is stopping."""
+        return self._node.failure is not None
+
+    @property
     def has_data(self) -> bool:
         """Whether the node has received the cluster's data (rule 6)."""
         return self._node.loaded_at is not None
@@ -383,7 +388,7 @@ class Automatic(HelperThread):
         except (OSError, ReplidictError) as error:
             remove(unfinished)
             self._not_before, self._no_extra_before = clock() + EVERY, clock() + POLL_INTERVAL
-            if not self._stopping.is_set and not self._complained:
+            if not self._backups.has_stopped and not self._complained:
                 self._complained = True
                 logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
             return

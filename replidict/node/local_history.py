@@ -14,7 +14,6 @@ Rules:
 
 from __future__ import annotations
 
-import errno
 import shutil
 from collections import deque
 from collections.abc import Callable
@@ -67,14 +66,14 @@ class LocalHistory:
         self._writer = Workers(f"{OWN_THREADS}history", 1)
         self._mark: CommitMark | None = None
         self._written = 0  # the index up to which the history no longer needs the Raft log
-        self._has_failed = False
+        self._has_failed = False  # until a segment was written with room to spare
         if not self._is_on:
             shutil.rmtree(directory / HISTORY, ignore_errors=True)
             return
         try:
             self._load()
         except OSError as error:
-            self._complain(error)
+            self._complain(describe_error(error))
         self._store.kept_after[_KEEPER] = self._written
         self._store.give_way = self._give_way
         automatic.on_pruned = self._drop_before_snapshots
@@ -166,7 +165,7 @@ class LocalHistory:
         whether anything was deleted."""
         freed = self._drop(lacking + MARGIN // 2)
         if freed:
-            self._complain(OSError(errno.ENOSPC, "the disk is nearly full"))
+            self._complain("the disk is nearly full")
         return (freed < lacking and self._automatic.drop_extras()) or freed > 0
 
     def _write_now(self, last: int) -> None:
@@ -195,7 +194,7 @@ class LocalHistory:
             while (after := node.call_and_wait(next_start)) is not None:
                 if entries := _gathered(next_entries, after):
                     self._write(entries)
-                if self._segments and self._lacks_snapshot():
+                if self._lacks_snapshot():
                     self._automatic.ask(self._lacks_snapshot)
 
     def _write(self, entries: list[Entry]) -> None:
@@ -205,31 +204,35 @@ class LocalHistory:
             if self._drop(sum(size for _, size in self._segments.copy()) + len(content) - LIMIT):
                 self._drop_before_snapshots()
             lacking = MARGIN + len(content) - shutil.disk_usage(self._directory).free
-            if self._drop(lacking) < lacking:
-                raise OSError(errno.ENOSPC, "the disk is nearly full")
-            self._folder.write(name, content)
-            self._segments.append((listing([name]).segments[0], len(content)))
-            self._has_failed = self._has_failed and lacking > -MARGIN
+            if lacking > 0:
+                self._complain("the disk is nearly full")
+            if self._drop(lacking) >= lacking:
+                self._folder.write(name, content)
+                self._segments.append((listing([name]).segments[0], len(content)))
+                self._has_failed = self._has_failed and lacking > -MARGIN
         except (OSError, MemoryError) as error:
-            self._complain(error)
+            self._complain(describe_error(error))
         self._advance(entries[-1].index)
 
     def _advance(self, index: int) -> None:
         self._written = self._store.kept_after[_KEEPER] = index
 
-    def _complain(self, error: BaseException) -> None:
+    def _complain(self, why: str) -> None:
         if not self._has_failed:
             self._has_failed = True
             logger.warning(
                 "%s: can't keep the history of changes: %s. The node keeps running, but it may not be possible to undo "
                 "a mistake",
-                self._folder.path.parent, describe_error(error),
+                self._folder.path.parent, why,
             )  # fmt: skip
 
     # -- in any thread -------------------------------------------------------------------------------------------------
 
     def _lacks_snapshot(self) -> bool:
-        """Whether no snapshot leads to the end of the history (rule 3), or only by way of too many bytes (rule 4)."""
+        """Whether no snapshot leads to the end of the history (rule 3), or only by way of too many bytes (rule 4).
+        While segments can't be kept, another snapshot would not help."""
+        if self._has_failed:
+            return False
         newest = max(self._automatic.indexes, default=0)
         reached, size = self._store.log.start.index, 0
         for file, file_size in reversed(self._segments.copy()):

@@ -173,9 +173,7 @@ class NodeRunner(ThreadRunner):
             )
             self.address, self.path = store.identity.address, directory.path
             self._check_founders(settings.founders)
-            self.node.engine.replicated_log.stamp = Stamper(
-                partial(getattr, self.node.machine, "level"), self.node.cluster_clock.now, time.time
-            )
+            self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
             self.backups = Backups(self.node, self.directory.path)
             self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)
             self.history = LocalHistory(self.node, self.directory.path, self._automatic, options)

@@ -1,5 +1,7 @@
 """The files of an archive."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
@@ -56,7 +58,9 @@ def test_a_value_is_never_taken_for_a_stamp():
 
 def test_only_the_leader_can_stamp():
     """It stamps the first write of a second, and removes whatever a program has appended to any write."""
-    stamper = Stamper(lambda: 5, lambda: 7, lambda: STAMP.time)
+    store = SimpleNamespace(format=SimpleNamespace(level=5), pins=SimpleNamespace(met_older=True))
+    stamper = Stamper(store, lambda: 7, lambda: STAMP.time)
     forged = stamped(cmd.encode(BATCH), STAMP._replace(time=4e9))
     assert [stamp_of(stamper(forged, 1)) for _ in range(2)] == [STAMP, None]
-    assert stamp_of(Stamper(lambda: 4, lambda: 7, lambda: STAMP.time)(forged, 1)) is None
+    store.format.level = 4
+    assert stamp_of(stamper(forged, 2)) is None

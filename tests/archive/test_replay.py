@@ -151,6 +151,14 @@ def test_a_running_node_shows_what_it_has_acknowledged_and_nothing_uncommitted()
             assert archive.at()["k"] == 4
 
 
+def test_the_first_write_of_a_new_cluster_has_a_time(tmp_path, monkeypatch):
+    """It may be appended before the feature level is raised."""
+    monkeypatch.setattr("replidict.node.feature_level.FeatureLevel.step", lambda self: None)
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        d["k"] = 1
+        assert d.status().feature_level < 5 and Archive(tmp_path).history("k")[0].time is not None
+
+
 def write_at(d, *writes):
     """Write each value at so many seconds after noon, by the leader's clock."""
     stamper = runner_of(d).node.engine.replicated_log.stamp

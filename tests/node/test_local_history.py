@@ -191,3 +191,13 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
         d["n"] = revision = d.revision + 1
         count_to(d, revision + 30)
         assert has(path, revision)
+
+
+def test_no_snapshots_for_a_history_that_has_no_room(tmp_path, monkeypatch, caplog):
+    """They would push out the regular ones. The node warns once, and its Raft log stays short."""
+    monkeypatch.setattr(local_history, "MARGIN", 1 << 60)
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        count_to(d, 100)
+        wait_until(lambda: d.status().log_entries < 20, "the Raft log is short")
+        assert not runner_of(d).history._lacks_snapshot() and not size_of(tmp_path)
+    assert caplog.text.count("can't keep the history") == 1
