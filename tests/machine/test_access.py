@@ -239,6 +239,8 @@ def test_arguments_that_no_program_sends_are_refused(machine):
     session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
     bad = [cmd.PutUniqueJob("own/q/", value, 0, 0, ""), cmd.TakeJob("own/q/", 0, 1, True), acquire("own/other", 2, 1)]
     bad += [cmd.Append("own/s/", value, -1), cmd.PutJob("own/q/", value, 0, 2**64 - 1)]
+    key = encode_key("own/a")
+    bad.append(cmd.Transact([], [cmd.Delete(key), cmd.Expiring(cmd.Add(key, value), 1, None)]))
     assert all(isinstance(each, str) for each in session(*bad))
 
 
@@ -284,7 +286,8 @@ def test_random_operations(seed):
         if step % 25 == 0:
             machines[0].take_changes()
             sessions[2].machine = reloaded(machines[0], generator.random)
-        operations = [cmd.OpenLease(1, 20), *(generator.make(cmd.Operation) for _ in range(8))]
+        operations = [cmd.OpenLease(1, 20), generator.make(cmd.Transact)]
+        operations += [generator.make(cmd.Operation) for _ in range(8)]
         operations = [each for each in operations if each != cmd.CloseSession(sessions[0].number)]
         found = [session(*operations) for session in sessions]
         assert found[0] == found[1] == found[2] and isinstance(found[0], list)

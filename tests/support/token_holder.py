@@ -53,6 +53,8 @@ class Generator:
 
     def _make(self, info: mi.Type, name: str) -> Any:
         choice, is_odd = self.random.choice, self.random.random() < 0.1
+        if name in ("checks", "ranges") and isinstance(info, mi.ListType) and self.random.random() < 0.7:
+            return []  # so that most transactions commit
         match info:
             case mi.UnionType(types=types):
                 return self._make(choice(types), name)

@@ -157,7 +157,10 @@ _LENGTHS = {
 
 
 def check_arguments(part: Part) -> None:
-    """Raise `Malformed` if a number, str or list of an operation is not one that this package would send (rule 2)."""
+    """Raise `Malformed` if an operation has an argument that is not one that this package would send (rule 2)."""
+    if isinstance(part, cmd.Transact):
+        if any(type(write) is cmd.Expiring and type(write.operation) is not cmd.Put for write in part.writes):
+            raise Malformed("a write within a transaction can't have a condition of its own")
     for field in part.__struct_fields__:
         value = getattr(part, field)
         if type(value) is int:
