@@ -7,6 +7,9 @@ from typing import Literal, TypeVar
 
 from replidict.autopilot_state import MemberChange
 
+LEAST_LAG = 1e-6
+"""The smallest `Status.archive_lag` while a change may be missing from the archive."""
+
 
 @dataclass(frozen=True)
 class Status:

@@ -42,6 +42,7 @@ ENTRY_BYTES = 200  # replaying an entry takes at least as long as loading this m
 SNAPSHOT_EVERY = 86400.0  # in seconds, like the next two; a quarter of `archive_retain` applies if that is shorter
 TIDY_EVERY = 600.0
 READERS_GRACE = 120.0
+REST = 5  # after a snapshot could not be uploaded, the node waits this many times as long as making it took
 
 PATIENCE = 30.0  # after how many seconds a request counts as hanging, besides the time for its bytes
 SLOWEST = 256 * 1024  # in bytes per second
@@ -99,7 +100,8 @@ class Uploader:
         self._is_whole = False  # whether the state at `_end` can be restored
         self._small: list[tuple[SegmentFile, int]] = []  # the segments to merge, with the sizes of their commands
         self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
-        self._snapshot_not_before = -inf
+        self._snapshot_not_before = -inf  # for one that is merely due
+        self._rests_until = -inf  # for any, after one was made in vain
         self._later_part: Part | None = None
         self._is_stopped = False
         self.gap = 0
@@ -271,12 +273,16 @@ class Uploader:
             self._small = []
 
     def _upload_snapshot(self) -> None:
+        if (began := clock()) < self._rests_until:
+            raise ReplidictError("the last snapshot could not be uploaded, and another one will be made soon")
         with self._origin.snapshot() as made:
+            self._rests_until = clock() + REST * (clock() - began)
             name = snapshot_name(made.index, made.revision, self._now())
             if self._is_whole:
                 self._append(made.index)
             self._write(name, made.index, made.path, made.size)
         self._end, self._is_whole, self._log_bytes = made.index, True, 0
+        self._rests_until = -inf
         self._note_gap()
 
     def _renew_snapshot(self) -> None:

@@ -35,6 +35,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol.peer_messages import Archived
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, Call, HelperThread, Latch, OwnThread, clock
+from replidict.status import LEAST_LAG
 
 logger = Logger(__name__)
 
@@ -103,7 +104,7 @@ class Archiving(HelperThread):
         since = self._looked_at if self._seen != self._changes() else None  # read this first: `_look` writes it last
         with suppress(IndexError):
             since = self._pending[0].since
-        return 0.0 if since is None else max(clock() - since, 1e-6)
+        return 0.0 if since is None else max(clock() - since, LEAST_LAG)
 
     def _changes(self) -> tuple[int, int]:
         return self._node.machine.revision, self._row_changes
@@ -112,7 +113,8 @@ class Archiving(HelperThread):
         """Upload what is missing, unless another member will. Waits for at most `FINISH_WITHIN` seconds."""
         if not self.begun or self._stopping.is_set:
             return
-        self._finished = finished = Latch()
+        if (finished := self._finished) is None or finished.is_set:  # else another thread is closing the node, too
+            self._finished = finished = Latch()
         self._wakes.put(None)
         if self._stopping.is_set or finished.wait(FINISH_WITHIN):
             return

@@ -35,7 +35,7 @@ from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink, ReportedCluster
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.threads import in_node_thread
-from replidict.status import Status
+from replidict.status import LEAST_LAG, Status
 from replidict.transport.framing import WireError
 
 CHECK_INTERVAL = 0.05
@@ -136,6 +136,8 @@ class RemoteCopy(DictCopy):
             changed |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
         if self.failure is not None:
             changed["role"] = "stopped"
+        if reported.archive_lag == 0 and machine.revision > reported.revision:
+            changed["archive_lag"] = LEAST_LAG  # the report is older than the last write
         if self.is_readable:
             changed |= {
                 "commit_index": max(reported.commit_index, machine.applied_index),

@@ -119,6 +119,11 @@ def between(first, last):
     return list(range(first, last + 1))
 
 
+@pytest.fixture(autouse=True)
+def no_time_passes(monkeypatch):
+    monkeypatch.setattr(upload, "clock", lambda: 0.0)
+
+
 @pytest.fixture
 def archive():
     return Memory()
@@ -203,6 +208,20 @@ def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monk
     node.has_room = True
     node.uploader(archive).upload(node.write())
     assert b"snapshot" in archive.files.values()
+
+
+def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, monkeypatch):
+    """Here, a snapshot takes ten seconds to make."""
+    node.revision, make, began = 10**15, node.snapshot, node.time
+    monkeypatch.setattr(upload, "clock", lambda: node.time)
+    monkeypatch.setattr(node, "snapshot", lambda: node.write(seconds=10) and make())
+    uploader, archive.shared.fails_at = node.uploader(archive), 2
+    for error in (OSError, ReplidictError):
+        with pytest.raises(error):
+            uploader.upload(1)
+    assert node.time == began + 10
+    uploader.upload(node.write(seconds=60))
+    assert restorable(archive, node) == [3]
 
 
 @pytest.mark.parametrize("lost", [slice(None), slice(1), slice(1, 2), slice(2, 3)])

@@ -72,9 +72,9 @@ def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
         pytest.skip("processes can't share a dict")
     monkeypatch.chdir(tmp_path)
     with ReplicatedDict("node", archive="archive", share=share, options=RARELY) as d:
-        uploaded(d)
+        wait_until(lambda: files_in(Path("archive")), "the first upload has begun")
         count(d, 3)
-        wait_until(lambda: d.status().archive_lag > 0, "the lag grows", 60 if share else 0)
+        assert d.status().archive_lag > 0
     assert has_every_revision("archive", 3)
 
 
@@ -139,7 +139,7 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
     first, second = free_addresses(2)
     how = {"archive": archive, "options": replace(RARELY, log_retain=1), **credentials()}
     with ReplicatedDict(tmp_path / "old", address=first, **how) as old:
-        uploaded(old)
+        wait_until(lambda: files_in(archive), "the first upload has begun")
         while node_of(old).store.log.start.index < 10:
             count(old, 100)
         with ReplicatedDict(tmp_path / "new", address=second, join=first, **how) as new:
