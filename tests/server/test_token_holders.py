@@ -277,18 +277,25 @@ def test_revocation_and_expiry_across_a_failover(tmp_path):
         old = leader_of(nodes)
         rest = [node for node in nodes if node is not old]
         tokens = [old.create_token("revoked", write="own/"), old.create_token("expired", write="own/", ttl=3600)]
-        revoked, expired = ([stack.enter_context(connect(n, token, timeout=60)) for n in nodes] for token in tokens)
-        lock = revoked[nodes.index(old)].lock("own/lock", ttl=600)
+        revoked, expired = (
+            [stack.enter_context(connect(n, token, timeout=60)) for n in (old, *rest)] for token in tokens
+        )
+        lock = revoked[0].lock("own/lock", ttl=600)
         assert lock.acquire(timeout=60)
         held = lock.held
         runner_of(old).close(farewell=False)
         leader_of(rest)
-        assert revoked[nodes.index(old)].set("own/a", 1, fence=held)
+        assert revoked[0].set("own/a", 1, fence=held)
         assert rest[0].revoke_token("revoked", timeout=60)
         assert all(stopped(d).wait(60) for d in revoked) and held.lost.is_set()
         assert all(d.increment("own/n") for d in expired)
-        for node in rest:
-            node_of(node).call_and_wait(lambda node=node: node_of(node).cluster_clock.skip_to(3_700_000))
+
+        def has_expired():
+            leader = node_of(leader_of(rest))
+            leader.call_and_wait(lambda: leader.cluster_clock.skip_to(3_700_000))
+            return not leader.machine.coordination.tokens.by_id
+
+        wait_until(has_expired, "an hour has passed")
         assert all(stopped(d).wait(60) for d in expired)
         for d in revoked + expired:
             assert isinstance(copy_of(d).failure, AccessDenied)

@@ -158,8 +158,8 @@ _LENGTHS = {
 
 def check_arguments(part: Part) -> None:
     """Raise `Malformed` if an operation has an argument that is not one that this package would send (rule 2)."""
-    if isinstance(part, cmd.Transact):
-        if any(type(write) is cmd.Expiring and type(write.operation) is not cmd.Put for write in part.writes):
+    for write in part.writes if isinstance(part, cmd.Transact) else ():
+        if type(write) is cmd.Expiring and type(write.operation) is not cmd.Put:
             raise Malformed("a write within a transaction can't have a condition of its own")
     for field in part.__struct_fields__:
         value = getattr(part, field)
