@@ -292,7 +292,7 @@ class Uploader:
         index = snapshots[-1].index if snapshots else 0
         since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
         length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
-        is_due = self._now() >= since + self._every(SNAPSHOT_EVERY)
+        is_due = self._now() >= since + 1 + self._every(SNAPSHOT_EVERY)  # names have whole seconds
         is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
         if is_due and index < self._end and clock() >= self._snapshot_not_before:
             self._snapshot_not_before = clock() + self._every(TIDY_EVERY)

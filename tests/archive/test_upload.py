@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import contextmanager
+from itertools import count
 from types import SimpleNamespace
 
 import msgspec
@@ -147,7 +148,7 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
 
 def test_any_request_may_fail():
     """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
-    for fails_at in range(1, 100):
+    for fails_at in count(1):
         archive, node = Memory(), Node()
         archive.shared.fails_at = fails_at
         uploader, failures = node.uploader(archive, archive_retain=40), 0
@@ -157,8 +158,10 @@ def test_any_request_may_fail():
                 uploader.tidy()
             except OSError:
                 failures += 1
+        if not failures:
+            assert fails_at > 50
+            break
         uploader.upload(node.write())
-        assert failures == 1
         assert set(between(22, 29)) <= set(restorable(archive, node)), fails_at
 
 
