@@ -79,9 +79,9 @@ class QueryRead(Read):
         return self.result
 
 
-def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> None:
+def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> Read:
     """Bring this copy up to date, so that it includes every write that was acknowledged before this call. Then call
-    `report` if `doubtful` returns True.
+    `report` if `doubtful` returns True. Returns the read, so that the caller can abandon it.
 
     This function returns immediately, and the node's thread calls `doubtful` and `report` later. If the node has
     stopped, this function raises the error that stopped it.
@@ -93,6 +93,7 @@ def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], obj
 
     read = Read(answered, applied=True)
     reads.submit(read)
+    return read
 
 
 class Reads:

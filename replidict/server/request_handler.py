@@ -93,8 +93,9 @@ def changes_for(
         reached.append(node.machine.revision)
         woken.put(None)
 
+    confirming = None
     if after > node.machine.revision:  # this node may just be lagging behind
-        confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
+        confirming = confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
     try:
         yield EventsAnswer(request.id, told, True, [])
         check_at = clock() + CHECK_INTERVAL
@@ -115,6 +116,8 @@ def changes_for(
                     yield EventsAnswer(request.id, told, True, [])
     finally:
         cursor.close()
+        if confirming is not None:
+            confirming.abandoned = True  # otherwise such reads would pile up while there is no leader
 
 
 def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:

@@ -64,6 +64,12 @@ class PendingRequest(NamedTuple):
     begin_by: float  # when the request times out, on the node's clock
 
 
+def _size_of(field: object) -> int:
+    if isinstance(field, list | msgspec.Struct):
+        return len(msgspec.msgpack.encode(field))
+    return len(field) if isinstance(field, bytes | str) else 0
+
+
 class TokenInUse(NamedTuple):
     """The access token with which a client has authenticated."""
 
@@ -147,7 +153,7 @@ class Clients:
     def on_message(self, number: int, request: Request, now: float) -> None:
         """Accept a client's request, or disconnect the client if it exceeds a limit."""
         client = self._clients[number]
-        size = sum(len(part) for part in msgspec.structs.astuple(request) if isinstance(part, bytes | str))
+        size = sum(map(_size_of, msgspec.structs.astuple(request)))
         if request.id in client.under_way or not request.id:
             self._disconnect_with_error(client.connection, f"the id {request.id} can't be used (again)")
         elif self.on_request is None:
@@ -155,6 +161,7 @@ class Clients:
         elif (ended := self._ended(client)) is not None:
             self._queue(client.connection, self.frame(replace(ended, id=request.id)))
             self._end_requests(number)
+            self.check_room(number)
         elif len(client.under_way) >= REQUESTS_MAX or not self._bytes.take(client.token_id, self.room, size):
             self._disconnect_with_error(
                 client.connection, f"too much at once: wait for the answers to {REQUESTS_MAX} requests"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import get_args
 
 import msgspec
@@ -17,9 +17,11 @@ from replidict.client import Client
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.queues import DIGITS, key_of
 from replidict.protocol import client_messages as msg
+from replidict.runtime.threads import clock
 from replidict.security import security_for
 from replidict.server import request_access, request_handler
 from replidict.transport import admission
+from replidict.transport.framing import WireError, frame
 from tests.support.clusters import QUICK, cluster, wait_until, wire_of
 from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
 from tests.support.wire import SECRET
@@ -133,6 +135,13 @@ def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
         wait_until(lambda: not client.is_current(0.3), "the node is not current")
 
 
+def test_waiting_requests_use_only_a_share_of_the_memory(both, monkeypatch):
+    """That includes requests that will be refused, and the lists in them."""
+    monkeypatch.setattr(wire_of(both[0]).clients, "room", 100_000)
+    with client_with(*both) as client, pytest.raises(ReplidictError, match="too much at once"):
+        client.request(msg.CreateTokenRequest, "name", "id", b"", ["x" * 1000] * 90, [], None)
+
+
 # -- fuzzing ----------------------------------------------------------------------------------------------------------
 
 TEXTS = ["", "a", "app/", "app/key", "app/number", "app/jobs/", "app/lock", "app/\0", "app/" + "x" * 990, "flags/"]
@@ -198,4 +207,22 @@ def test_any_requests(both, caplog, seed):
     assert of_others(node) == before
     assert len(served) > 15 and not any(kind.pool == "changes" or "Token" in kind.__name__ for kind in served)
     assert not served & {msg.BackupRequest, msg.DiscoverRequest, msg.SupersedeRequest}
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+def test_any_bytes(both, caplog):
+    """A frame that is not a request ends only its own connection."""
+    node, token = both
+    chance, before = random.Random(0), of_others(node)
+    request = msgspec.msgpack.encode(msg.SetRequest(1, 60.0, KEY, encode("value")))
+    with_extra_field = bytes([request[0] + 1]) + request[1:]
+    bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]
+    bodies.append(msgspec.msgpack.encode(msg.DeletePrefixRequest(1, 60.0, "app/\x7f")).replace(b"\x7f", b"\xff"))
+    for at in range(len(request)):
+        bodies.append(request[:at] + chance.randbytes(1) + request[at + 1 :])
+    for body in bodies:
+        with client_with(node, token) as client, suppress(ConnectionError, WireError):
+            client._socket.sendall(client._session.encrypt(client._session.seal(frame(body))))
+            client._receive(clock() + 60)
+    assert of_others(node) == before
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
