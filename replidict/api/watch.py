@@ -15,7 +15,7 @@ from replidict.api.core import DictCore, K, Unpicklable, V
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer
 from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
-from replidict.copy.reads import QueryRead, confirm
+from replidict.copy.reads import QueryRead, Read, confirm
 from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.errors import (
@@ -114,6 +114,7 @@ class Reader(Generic[Given]):
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
         self._is_closed = False
+        self._confirming: Read | None = None
         self._reached: int | None = None
         """If the reader was asked to resume from a position that the cluster had not reached, this is the position
         that it had reached. Otherwise None."""
@@ -122,6 +123,8 @@ class Reader(Generic[Given]):
         """Close the cursor. Any thread may call this."""
         self._is_closed = True
         self.cursor.close()
+        if self._confirming is not None:
+            self._confirming.abandoned = True
 
     def _check_if_ahead(self, after: int, newest: Callable[[], int]) -> None:
         """Set `_reached` if `after` is higher than the number that `newest` returns.
@@ -134,7 +137,7 @@ class Reader(Generic[Given]):
             self._wake()
 
         if after > newest():
-            confirm(self._copy.reads, lambda: after > newest(), ahead)
+            self._confirming = confirm(self._copy.reads, lambda: after > newest(), ahead)
 
     @property
     def position(self) -> int:
