@@ -20,6 +20,7 @@ from replidict.machine.access.touches import key_touch
 from replidict.machine.equality import Malformed
 from replidict.options import Options
 from replidict.protocol import client_messages as msg
+from replidict.server.token_holders import is_value
 
 ENTRIES_MAX, ENTRIES_BYTES = 4096, 512 * 1024
 """How many entries a request may have, and how many bytes unless it has only one. `replidict import` sends less."""
@@ -98,7 +99,7 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
 def check_request(access: Access, request: msg.Request, options: Options) -> None:
     """Raise `AccessDenied` if a token may not make this request, `EncodingError` if a key or value is invalid or too
     large, and `ValueError` if the entries are."""
-    _check_sizes(request, options)
+    _check_fields(request, options)
     declared = TOUCHES.get(type(request), _only_trusted(f"use the request {type(request).__name__}"))
     try:
         access.check(*declared(request))
@@ -106,7 +107,7 @@ def check_request(access: Access, request: msg.Request, options: Options) -> Non
         raise EncodingError(f"this is not an encoded key: {error}") from None
 
 
-def _check_sizes(holder: msgspec.Struct, options: Options) -> None:
+def _check_fields(holder: msgspec.Struct, options: Options) -> None:
     """Check the fields of a request, or of one of its entries. Whatever is not a value has the limit of a key."""
     for field in holder.__struct_fields__:
         content = getattr(holder, field)
@@ -115,8 +116,10 @@ def _check_sizes(holder: msgspec.Struct, options: Options) -> None:
             if len(entries) > 1 and len(content) > ENTRIES_BYTES:
                 raise ValueError(f"the entries of one request may have {ENTRIES_BYTES:,} bytes: send fewer at a time")
             for entry in entries:
-                _check_sizes(entry, options)
+                _check_fields(entry, options)
         elif isinstance(content, bytes | str):
             option = "max_value_bytes" if field == "value" else "max_key_bytes"
             if len(content) > (most := getattr(options, option)):
                 raise EncodingError(f"a {field} of {len(content)} bytes is larger than Options({option}={most})")
+            if field == "value" and isinstance(content, bytes) and not is_value(content):
+                raise EncodingError("these bytes are not a value")

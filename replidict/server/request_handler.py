@@ -50,6 +50,7 @@ from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
 from replidict.server.request_access import check_request
 from replidict.server.supersede_notifier import take_notice
+from replidict.server.token_holders import DECODED_MAX
 from replidict.status import Status, without_digest
 from replidict.storage.backup import not_made
 from replidict.storage.directory import remove
@@ -166,10 +167,6 @@ POOLS: dict[msg.Pool, int] = {"waits": 16, "changes": 4, "looks": 4, "lists": 4,
 
 TOKEN_POOLS: dict[msg.Pool, int] = {"waits": 8, "changes": 1, "looks": 2, "lists": 2, "copies": 1, "watches": 32}
 """The same for the requests of one token."""
-
-VALIDATED_BYTES = 4096
-"""A token's larger values are stored as they arrive, like those of a connected process. Decoding one could take much
-memory and time. Only a node with a custom codec has to do that."""
 
 NO_THREAD = "this node can't start another thread: try again"
 FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
@@ -445,7 +442,8 @@ class RequestHandler:
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
     def _values(self, data: bytes, call: _Call) -> _Values:
-        return self._large if call.token is not None and len(data) > VALIDATED_BYTES else self._decoded
+        """A token's large values are stored as they arrive, unless the node has a custom codec."""
+        return self._large if call.token is not None and len(data) > DECODED_MAX else self._decoded
 
     def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
         fence = (request.lock, request.token) if isinstance(request, msg.SetFencedRequest) else None

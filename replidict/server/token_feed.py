@@ -19,7 +19,6 @@ from itertools import chain, count
 from math import inf
 from time import thread_time
 
-import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
@@ -31,13 +30,14 @@ from replidict.machine.access.guard import BATCH_WORK, lease_of, result_bytes, w
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import parts_of
-from replidict.machine.codec import LABEL, decode, decode_key, encode_key
+from replidict.machine.codec import LABEL, decode_key, encode_key
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import BatchApplied, Refusal, SessionOpened
 from replidict.operations.token_answers import answer_for, check_query
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
+from replidict.server.token_holders import is_value
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
@@ -57,11 +57,6 @@ NONCE_BYTES = 16
 SEARCH_SHARE, SEARCH_BURST = 0.5, 2.0
 """The node's thread checks the ranges that transactions have read. One token gets this share of its time for that, and
 this many seconds in a row."""
-
-DECODED_MAX = 256 * 1024
-"""A larger value is not decoded to check it, because that could take much memory. Only its structure is checked."""
-
-_check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
 class Allowance:
@@ -305,7 +300,7 @@ def check_encoded(operation: cmd.Operation, options: Options) -> None:
                 raise EncodingError(
                     f"a value has {len(value):,} bytes, more than the node's Options(max_value_bytes=...)"
                 )
-            if not _is_value(value):
+            if not is_value(value):
                 raise EncodingError("these bytes are not a value")
 
 
@@ -323,14 +318,3 @@ def _is_key(data: bytes) -> bool:
         return encode_key(decode_key(data)) == data
     except EncodingError:
         return False
-
-
-def _is_value(data: bytes) -> bool:
-    """A value of a custom codec can't be checked, because the node may not have that codec."""
-    if data.startswith(LABEL):
-        return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
-    try:
-        (decode if len(data) <= DECODED_MAX else _check_structure)(data)
-    except (EncodingError, msgspec.DecodeError, RecursionError) as error:
-        return isinstance(error.__cause__, KeyError)  # a time zone that this machine lacks
-    return True

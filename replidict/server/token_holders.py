@@ -1,13 +1,22 @@
-"""What a node accepts from a connected process that has an access token, and what it shows that process of itself."""
+"""What a node accepts from the holder of an access token: the messages of a connected process, and values."""
 
 from __future__ import annotations
 
+import msgspec
+
+from replidict.errors import EncodingError
 from replidict.machine.access.rights import Access, Touch
+from replidict.machine.codec import LABEL, decode
 from replidict.protocol import copy_messages as msg
 from replidict.transport.framing import WireError
 
 MESSAGE_BYTES = 4 * 1024 * 1024
 """The maximum size of a message that is not a write."""
+
+DECODED_MAX = 256 * 1024
+"""A larger value is not decoded to check it, because that could take much memory. Only its structure is checked."""
+
+_check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 MESSAGES: dict[type, Touch | None] = {
     msg.Connect: None,  # `TokenFeed` limits the subscription
@@ -35,3 +44,14 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))
     if touch is not None:
         access.check(touch)
+
+
+def is_value(data: bytes) -> bool:
+    """A value of a custom codec can't be checked, because the node may not have that codec."""
+    if data.startswith(LABEL):
+        return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
+    try:
+        (decode if len(data) <= DECODED_MAX else _check_structure)(data)
+    except (EncodingError, msgspec.DecodeError, RecursionError) as error:
+        return isinstance(error.__cause__, KeyError)  # a time zone that this machine lacks
+    return True

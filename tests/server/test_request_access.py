@@ -110,13 +110,15 @@ def test_a_token_cannot_crowd_out_others(both, monkeypatch):
 
 
 def test_large_requests_are_not_decoded(both, monkeypatch):
-    """Decoded data can be many times larger. Large values are stored as they are, and the rest is refused."""
+    """Decoded data can be many times larger. Of a large value, only the structure is checked. The rest is refused."""
     node, token = both
     monkeypatch.setattr(request_handler, "decode", None)
-    value, entry = [[]] * 10_000, msg.EncodedEntry(KEY, encode(bytes(200)))
+    value, entry = ["x" * 1000] * 300, msg.EncodedEntry(KEY, encode(bytes(200)))
     with client_with(node, token) as client:
         client.request(msg.SetRequest, KEY, encode(value))
         assert node["app/key"] == value
+        with pytest.raises(EncodingError, match="not a value"):
+            client.request(msg.SetRequest, KEY, encode(value)[:-1])
         with pytest.raises(EncodingError, match="max_key_bytes"):
             client.request(msg.IncrementRequest, KEY, encode(bytes(100_000)), encode(0))
         for count, why in ((request_access.ENTRIES_MAX, "send fewer"), (request_access.ENTRIES_MAX + 1, "length")):
@@ -218,8 +220,7 @@ def test_any_bytes(both, caplog):
     with_extra_field = bytes([request[0] + 1]) + request[1:]
     bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]
     bodies.append(msgspec.msgpack.encode(msg.DeletePrefixRequest(1, 60.0, "app/\x7f")).replace(b"\x7f", b"\xff"))
-    for at in range(len(request)):
-        bodies.append(request[:at] + chance.randbytes(1) + request[at + 1 :])
+    bodies += [request[:at] + chance.randbytes(1) + request[at + 1 :] for at in range(len(request))]
     for body in bodies:
         with client_with(node, token) as client, suppress(ConnectionError, WireError):
             client._socket.sendall(client._session.encrypt(client._session.seal(frame(body))))
