@@ -32,11 +32,12 @@ print(replidict.aio.open.__name__, hasattr(replidict, "other"))
 
 
 def test_only_a_node_loads_cryptography(tmp_path):
-    """A program that connects with a secret doesn't. PySyncObj still can, for a program that uses its passwords."""
+    """A program that connects with a secret doesn't. PySyncObj still can, for a program that uses its encryption."""
     program = """
 import sys, replidict, pysyncobj
 replidict.ReplicatedDict.connect(sys.argv[1], secret=sys.argv[2], timeout=60).close()
 print("cryptography" in sys.modules)
+from pysyncobj.encryptor import SALT
 encryptor = pysyncobj.syncobj.getEncryptor("password")
 print(encryptor.decrypt(encryptor.encrypt(b"text")))
 """

@@ -1,7 +1,8 @@
-"""Keeps PySyncObj from importing `cryptography` in every process. Import this module before PySyncObj.
+"""Imports PySyncObj without `cryptography`. Import this module before PySyncObj.
 
-PySyncObj loads that library, if it is installed, for its option `password`, which replidict doesn't use. This module
-puts a stand-in in the place of `pysyncobj.encryptor`. A program that does use the option gets the real module then.
+PySyncObj loads that library, if it is installed, for its option `password`, which replidict doesn't use. So a stand-in
+takes the place of `pysyncobj.encryptor` during this import. Whoever uses the option or that module later gets the real
+one.
 """
 
 from __future__ import annotations
@@ -13,12 +14,20 @@ from types import ModuleType
 _NAME = "pysyncobj.encryptor"
 
 
-def _encryptor_for(password: str | bytes) -> object:
+def _remove_stand_in() -> None:
     if sys.modules.get(_NAME) is _stand_in:
         sys.modules.pop(_NAME, None)
+
+
+def _encryptor_for(password: str | bytes) -> object:
+    _remove_stand_in()  # another thread may get here before the import below has returned
     return import_module(_NAME).getEncryptor(password)
 
 
 _stand_in = ModuleType(_NAME)
 vars(_stand_in).update(HAS_CRYPTO=True, getEncryptor=_encryptor_for)
-sys.modules.setdefault(_NAME, _stand_in)
+try:
+    sys.modules.setdefault(_NAME, _stand_in)
+    import_module("pysyncobj")
+finally:
+    _remove_stand_in()
