@@ -89,7 +89,6 @@ class NetworkLink(NodeLink):
         self._health = NodeHealth()
         self._accepted_lag = FAILOVER_AFTER
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
-        self._identity = ""
         self._pong: msg.Pong | None = None
         self._ping_at = -inf
         self._stepped_at = self._heard_at = self._led_at = self._answered_at = clock()
@@ -108,7 +107,7 @@ class NetworkLink(NodeLink):
             timeout=self._timeout,
         )
         link.search.addresses, link.search.trusted = self.search.addresses, self.search.trusted
-        link._identity, link._inherited = self._identity, self.position
+        link.search.identity, link._inherited = self.search.identity, self.position
         return link
 
     # -- any thread ---------------------------------------------------------------------------------------------------
@@ -279,8 +278,8 @@ class NetworkLink(NodeLink):
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
         applied, term_id = self.position
-        has_copy = self.copy.has_state
-        hello = msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now, THIS.level, term_id)
+        identity, has_copy = self.search.identity, self.copy.has_state
+        hello = msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
         self._introduce(connection, hello)
 
     @override
@@ -302,8 +301,8 @@ class NetworkLink(NodeLink):
                 self._pong, self._answered_at = message, message.echo
                 self._judge(message, self.post)
             case msg.Connected(identity, address):
-                self._identity, self.address, self.accepted = identity, address, True
-                self.search.on_accepted(self.host)
+                self.address, self.accepted = address, True
+                self.search.on_accepted(self.host, identity)
                 self.copy.on_accepted()
                 self._log_throttle.log("moves", self.clock(), f"uses {address}", logging.INFO, LINES_PER_MINUTE)
             case msg.AttachRefused(why, try_again):

@@ -8,8 +8,9 @@ Rules:
 3. If a host doesn't answer promptly, the next is tried as well, and the first connection that opens is used.
 4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
    other hosts have failed, too. An address that was only learned from a node may mean something else on this machine,
-   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before. The same
-   goes for a node that refuses the process's token.
+   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before.
+5. A refusal of the token stops the copy only if it comes from the cluster that has accepted the process before. Any
+   other node at that address would refuse a valid token, too.
 """
 
 from __future__ import annotations
@@ -30,6 +31,11 @@ LOOKUP_INTERVAL = 0.02  # how often to check whether a host name has been looked
 LOOKUP_VALID = 1.0  # seconds before a name is looked up again, if a node is needed
 LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
 
+FOREIGN = (
+    "it refuses the token, but belongs to another cluster, or something in between intercepts the connection. If the "
+    "cluster was founded again, connect with a new token"
+)
+
 
 class DialedConnection(FrameConnection, Protocol):
     """A connection that this process opens."""
@@ -44,6 +50,9 @@ class DialedConnection(FrameConnection, Protocol):
 
     def is_open(self) -> bool:
         """Whether both sides have authenticated. Raises `ReplidictError` if that has failed."""
+
+    def is_refused_by(self, identity: str) -> bool:
+        """Whether a node of the cluster with this identity has refused the token."""
 
 
 class Dialer(Protocol):
@@ -91,6 +100,8 @@ class NodeSearch:
         """The given addresses, followed by those that were learned from a node."""
         self.trusted = set(given)
         """The addresses that are known to mean this cluster (rule 4)."""
+        self.identity = ""
+        """The identity of the cluster, once a node has accepted this process."""
         self._names: dict[str, _Name] = {}
         self._hosts: dict[Any, Host] = {}  # by target
         self._attempt_at = -inf
@@ -148,8 +159,8 @@ class NodeSearch:
 
     def step(self, now: float) -> tuple[Host, DialedConnection] | None:
         """Begin another attempt if one is due, and return a connection that has opened. The other attempts continue
-        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone, and `AccessDenied` if
-        its token is (rule 4)."""
+        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone (rule 4), and
+        `AccessDenied` if its token is (rule 5)."""
         self._resolve(now)
         ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
         if ready and now >= self._attempt_at and not self._awaits_names(now):
@@ -162,13 +173,15 @@ class NodeSearch:
                         return host, connection
                     if now >= host.tried_at + ATTEMPT_TIMEOUT:
                         raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
+                except AccessDenied as error:
+                    if self.identity and connection.is_refused_by(self.identity):
+                        why = str(error).removeprefix("it refuses this process: ")
+                        raise AccessDenied(f"the node {host.address} refuses this process: {why}") from None
+                    self.fail(host, ReplidictError(FOREIGN) if self.identity else error, now)
                 except ReplidictError as error:
                     self.fail(host, error, now)
-        if self.all_have_failed:
-            for kind in (StorageError, AccessDenied):
-                if (refusal := self._trusted_failure(kind)) is not None:
-                    why = str(refusal[1]).removeprefix("it refuses this process: ")
-                    raise kind(f"the node {refusal[0]} refuses this process: {why}")
+        if self.all_have_failed and (refusal := self._trusted_failure(StorageError)) is not None:
+            raise StorageError(f"the node {refusal[0]} refuses this process: {refusal[1]}")
         return None
 
     def _resolve(self, now: float) -> None:
@@ -211,8 +224,9 @@ class NodeSearch:
         host.failure, host.tried_at, host.retry_at = error, now, now + RETRY_PAUSE
         self._attempt_at = -inf
 
-    def on_accepted(self, host: Host) -> None:
-        """Forget all failures, because a node has accepted this process."""
+    def on_accepted(self, host: Host, identity: str) -> None:
+        """Forget all failures, because a node of the cluster with this identity has accepted this process."""
+        self.identity = identity
         self.trusted.add(host.address)
         for each in self._hosts.values():
             each.failure = None

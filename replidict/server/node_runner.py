@@ -49,7 +49,7 @@ from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcessState
-from replidict.server.connected_processes import CONNECTED_MAX, ConnectedProcesses
+from replidict.server.connected_processes import CONNECTED_MAX, ConnectedProcesses, cluster_identity
 from replidict.server.discover_source import Source
 from replidict.server.discovery import Discovery
 from replidict.server.founding_guard import FoundingGuard
@@ -191,6 +191,7 @@ class NodeRunner(ThreadRunner):
                 self.node.on_enter, transport.verifier_of = transport.enter, self.node.verifier_of
                 read_index, gate = self.node.engine.read_index, transport.token_gate
                 gate.fresh_as_of, gate.places = lambda: read_index.fresh_as_of, CONNECTED_MAX
+                gate.identity = partial(cluster_identity, self.node)
                 self._request_handler = RequestHandler(
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )

@@ -20,7 +20,7 @@ from replidict.security import Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame
-from replidict.transport.proofs import Side, sides_of, transcript_of
+from replidict.transport.proofs import Side, sides_of, token_refusal_mac, transcript_of
 from replidict.version import OLDEST, THIS, Release
 
 if TYPE_CHECKING:
@@ -103,9 +103,18 @@ class DuplicateRefused(Refused, frozen=True, tag=4):
     mac: _Bytes
 
 
-decode_preamble: Callable[[bytearray], Preamble | Refused] = msgspec.msgpack.Decoder(Preamble | Refused).decode
+class TokenRefused(Refused, frozen=True, tag=5):
+    """Says that the sender's cluster doesn't know the token. It stops a program only if `mac` shows that this is the
+    program's own cluster."""
+
+    mac: _Bytes
+
+
+decode_preamble: Callable[[bytearray], Preamble | Refused] = msgspec.msgpack.Decoder(
+    Preamble | Refused | TokenRefused
+).decode
 decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpack.Decoder(
-    Hello | Proof | Refused | DuplicateRefused
+    Hello | Proof | Refused | DuplicateRefused | TokenRefused
 ).decode
 
 
@@ -280,7 +289,7 @@ class WireSession:
         self.token_id: str | None = None
         """The id of the token with which a client has authenticated. None for all other peers."""
         self.names_token = False
-        """Set while the peer's `Hello` names a token. The owner must then call `answer_token` or `refusal`."""
+        """Set while the peer's `Hello` names a token. The owner must then call `answer_token`, or refuse it."""
         self.unwelcome: str | None = None
         """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None
@@ -290,6 +299,7 @@ class WireSession:
         self._me, self._security, self._called = me, security, called
         self._keys, self._certificate = keys, certificate
         self._verifier = b""  # that of the peer's token
+        self._refusal_mac = b""  # that of the peer's `TokenRefused`
         self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
         self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
@@ -538,10 +548,16 @@ class WireSession:
             code = message.code if message.code in _REFUSALS else "refused"
             if isinstance(message, DuplicateRefused) and self._is_authentic(message):
                 code = "duplicate"
+            if isinstance(message, TokenRefused):
+                self._refusal_mac = message.mac
             if code == "mode" and self._security.token is not None:  # later releases take a token in every mode
                 raise WireError(code, _NO_TOKENS)
             raise WireError(code, printable(message.text), by_peer=True)
         return message
+
+    def is_refused_by(self, identity: str) -> bool:
+        """Whether a node of the cluster with this identity has refused this side's token."""
+        return hmac.compare_digest(self._refusal_mac, token_refusal_mac(identity, self._hello))
 
     def _is_authentic(self, refusal: DuplicateRefused) -> bool:
         """Whether a refusal comes from a node of this cluster. With TLS, the peer's certificate has been checked by the
@@ -681,9 +697,16 @@ class WireSession:
         refusal = Refused(code, text)
         if code == "duplicate" and self._sides is not None:
             refusal = DuplicateRefused(code, text, self._sides[0].refusal_mac)
+        return self._end_with(refusal)
+
+    def token_refusal(self, text: str, identity: str) -> WireError:
+        """Like `refusal`, for a token that the cluster with this identity doesn't know."""
+        return self._end_with(TokenRefused("token", text, token_refusal_mac(identity, self._peers_hello)))
+
+    def _end_with(self, refusal: Refused) -> WireError:
         self.output.append(self.seal(frame(encode(refusal))))
         self.state = SessionState.FAILED
-        return WireError(code, text)
+        return WireError(refusal.code, refusal.text)
 
     def _refuse(self, code: str, text: str) -> NoReturn:
         raise self.refusal(code, text)

@@ -95,6 +95,10 @@ class OutgoingConnection(ProcessConnection):
         self._connection.on_message = self._on_message
         return True
 
+    def is_refused_by(self, identity: str) -> bool:
+        """Whether a node of the cluster with this identity has refused the token."""
+        return self._connection.session.is_refused_by(identity)
+
 
 def _handshake_error(error: WireError) -> ReplidictError:
     return error_class(error)(f"it refuses this process: {error.text}" if error.by_peer else error.text)

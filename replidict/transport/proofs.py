@@ -52,6 +52,12 @@ def sides_of(key: bytes, transcript: bytes, encrypted: bool) -> tuple[Side, Side
     return side(b"initiator"), side(b"acceptor")
 
 
+def token_refusal_mac(identity: str, hello: bytes) -> bytes:
+    """Return the `mac` with which a node refuses the token in this `Hello`. The node has no verifier to prove itself
+    with. But the identity of its cluster is random, and a program has learned it over an encrypted connection."""
+    return hmac.digest(identity.encode(), b"replidict token refusal " + hello, "sha256")
+
+
 def hkdf(key: bytes, salt: bytes, info: bytes) -> bytes:
     """Derive a key of 32 bytes from `key` (RFC 5869 with SHA-256: extract, then expand)."""
     extracted = hmac.digest(salt, key, "sha256")

@@ -23,6 +23,7 @@ from math import inf
 from replidict.errors import SecurityError
 from replidict.runtime.threads import CallInThread
 from replidict.transport.certificate import Certificate, make_certificate
+from replidict.transport.framing import WireError
 from replidict.transport.sockets import SocketConnection, Traffic
 
 CHECK_INTERVAL = 0.005  # how often a waiting handshake is looked at, in seconds
@@ -46,6 +47,8 @@ class TokenGate:
         self._processes: dict[str, set[SocketConnection]] = {}  # by token id
         self.fresh_as_of: Callable[[], float] = lambda: inf
         """Returns the time up to which the node's copy includes everything that was committed."""
+        self.identity: Callable[[], str] = lambda: ""
+        """Returns the identity of the node's cluster, as it is told to connected processes."""
         self.places = 1024
         """How many connected processes the node serves at most."""
 
@@ -56,7 +59,7 @@ class TokenGate:
         token_id = session.peer.token_id
         if (verifier := verifier_of(token_id)) is None:
             if self.fresh_as_of() >= since:
-                self._refuse(connection, "token", UNKNOWN)
+                self._end(connection, session.token_refusal(UNKNOWN, self.identity()))
                 return
             why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
         elif session.keeps_copy and not self._has_place(token_id):
@@ -89,7 +92,9 @@ class TokenGate:
         return self._certificate
 
     def _refuse(self, connection: SocketConnection, code: str, text: str) -> None:
-        error = connection.session.refusal(code, text)
+        self._end(connection, connection.session.refusal(code, text))
+
+    def _end(self, connection: SocketConnection, error: WireError) -> None:
         self._traffic.say(connection)
         self._traffic.fail(connection, error.code, error.text)
 

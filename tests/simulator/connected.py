@@ -73,6 +73,9 @@ class SimulatedEnd:
             raise ReplidictError(self.why)
         return self.opened
 
+    def is_refused_by(self, identity: str) -> bool:
+        return False
+
     def send(self, body: bytes) -> None:
         if not self.dead:
             self.unread += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 from math import inf
 
@@ -14,7 +15,8 @@ from replidict.testing.cluster import free_addresses
 from replidict.token_keys import Token, new_token, parse_token
 from replidict.transport.framing import frame
 from replidict.transport.process_connections import TcpDialer
-from tests.support.clusters import wire_of
+from tests.support.clusters import QUICK, wait_until, wire_of
+from tests.support.internals import copy_of
 from tests.support.link import HIGH, LOW, End, link, refused
 from tests.support.wire import MODES, given
 from tests.support.wire_nets import MAX_FRAME, a_net, addresses
@@ -99,6 +101,18 @@ def test_the_old_release_is_said_to_have_no_tokens(mode, certificates):
     link(client := holder(), End(LOW, certificates.security(mode), old=True))
     assert client.code == "mode" and "0.4.0 or earlier, which has no access tokens" in client.error.text
     assert client.session.tls is None and not client.opened
+
+
+def test_the_refusal_of_a_token_counts_only_for_its_cluster_and_connection(certificates):
+    """Somebody who has recorded it can't use it to stop another program."""
+    called, client, other = End(LOW, certificates.security("plain")), holder(), holder()
+    list(called.session.receive(client.take()))
+    called.session.token_refusal("unknown", "ours")
+    refusal = called.take()
+    for each in (client, other):
+        each.receive(refusal)
+    assert client.session.is_refused_by("ours") and not client.session.is_refused_by("theirs")
+    assert other.code == "token" and not other.session.is_refused_by("ours")
 
 
 # -- the node's side --------------------------------------------------------------------------------------------------
@@ -221,6 +235,30 @@ def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
             ReplicatedDict.connect(address, token=TEXT, timeout=60)
         with pytest.raises(AccessDenied, match="doesn't know this token"):
             Client(address, security=holding(), timeout=60)
+
+
+def test_only_its_own_cluster_stops_a_program(tmp_path):
+    """A node that was rebuilt at the same address has the same cluster id, but doesn't know the token. The program
+    waits for its own cluster, and stops if that one has revoked the token meanwhile."""
+    [address, elsewhere] = free_addresses(2)
+
+    def node(name, **arguments):
+        return ReplicatedDict(tmp_path / name, address=address, options=QUICK, timeout=60, **arguments)
+
+    with ExitStack() as stack:
+        with node("own") as own:
+            token, stopped = own.create_token("program", write=["k"]), []
+            d = stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60))
+            d.on_stop(stopped.append)
+        with node("rebuilt"):
+            wait_until(lambda: stopped or "another cluster" in copy_of(d).needed, "the token is refused")
+        with node("own"):
+            d["k"] = 1
+        with node("own", listen=elsewhere) as own:
+            own.revoke_token("program")
+        with node("own"):
+            wait_until(lambda: stopped, "the program stops")
+    assert isinstance(stopped[0], AccessDenied) and "was revoked" in str(stopped[0])
 
 
 def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
