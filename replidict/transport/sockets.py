@@ -344,11 +344,15 @@ def connected(sock: socket.socket) -> bool:
 # 2. Connections are closed in `close_failed`, never during a poll, so that no event reaches the wrong socket.
 # 3. Invalid data from the network raises no exception here. Exceptions from the owner's callbacks are not caught,
 #    because they must stop the node.
+# 4. Answering a TLS handshake takes milliseconds, so a crowd of callers could delay heartbeats until there is an
+#    election. After `HANDSHAKES_PER_TICK` answers, the other callers are not read until the owner's next tick.
 
 
 READ_BYTES, READ_BYTES_UNAUTHENTICATED = 256 * 1024, 16 * 1024
+HANDSHAKES_PER_TICK = 24  # more than `ACCEPTS_PER_POLL`, so that a backlog shrinks
 
 _READ, _WRITE = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR, POLL_EVENT_TYPE.WRITE
+_BEFORE_PROOFS = SessionState.AWAIT_HELLO, SessionState.AWAIT_TLS
 
 
 class Traffic:
@@ -374,6 +378,8 @@ class Traffic:
         self._on_session_event, self._moved, self._ended = on_event, moved, ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
+        self.handshakes_left = HANDSHAKES_PER_TICK
+        """The owner resets this in each tick, and must tick soon once it is 0 (rule 4)."""
         self._buffer = nonblocking.Buffer(READ_BYTES)
 
     def add(self, connection: SocketConnection) -> None:
@@ -445,6 +451,8 @@ class Traffic:
             self._flush(connection)
             if connection.on_activity is not None:
                 connection.on_activity()
+        if not self.handshakes_left and connection.called is None and connection.session.state in _BEFORE_PROOFS:
+            return  # rule 4
         if mask & _READ and not connection.dead:
             self._read(connection)
 
@@ -492,7 +500,10 @@ class Traffic:
             self.fail(connection, error.code, error.text, error.by_peer)
         else:
             if connection.session.output or connection.session.state is not SessionState.OPEN:
+                taken, tls = connection.taken, connection.session.tls
                 self.say(connection)
+                if connection.called is None and tls is not None and not tls.up and connection.taken > taken:
+                    self.handshakes_left -= 1
             if connection.node is None or connection.session.incomplete:
                 self._moved(connection)
 

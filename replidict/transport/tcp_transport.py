@@ -36,7 +36,7 @@ from replidict.transport.handshake import (
     WireSession,
 )
 from replidict.transport.process_connections import PROCESS_SILENCE, ProcessConnection
-from replidict.transport.sockets import Listener, SocketConnection, Traffic
+from replidict.transport.sockets import HANDSHAKES_PER_TICK, Listener, SocketConnection, Traffic
 from replidict.transport.timeouts import PING_INTERVAL, Timeouts
 from replidict.transport.token_gate import CHECK_INTERVAL, TokenGate
 from replidict.version import Release
@@ -279,7 +279,7 @@ class TcpTransport(Transport):
 
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
-        self._encoded = (None, b"")
+        self._encoded, self._traffic.handshakes_left = (None, b""), HANDSHAKES_PER_TICK
         self._close_failed()
         for address in self._dialing.take_refused():
             self._engine.peer_refused(address)
@@ -371,6 +371,8 @@ class TcpTransport(Transport):
                 self.due = min(self.due, connection.heard_at + CHECK_INTERVAL)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
             self._expect(connection, session.peer)
+        elif not self._traffic.handshakes_left:
+            self.due = -inf
 
     def _open(self, connection: SocketConnection) -> None:
         """Called when both sides have accepted each other. Tells the engine about a new peer, and `Clients` about a new

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import ssl
 import tempfile
@@ -22,11 +23,13 @@ from replidict.transport import dialing
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello, Proof
+from replidict.transport.sockets import HANDSHAKES_PER_TICK
 from tests.support.clusters import QUICK, STEADY, open_member, wait_until
 from tests.support.command import out
 from tests.support.link import HIGH, LOW, End, link, refused
 from tests.support.relay import Relay
 from tests.support.wire import SECRET
+from tests.support.wire_nets import a_net
 
 OLD, NEW = SECRET, "the secret that replaces it"
 
@@ -309,3 +312,28 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
                 writing.result()
         with pytest.raises(SecurityError, match="different secrets"):
             ReplicatedDict.connect(addresses, secret=OLD, timeout=60)
+
+
+@pytest.mark.parametrize("mode", ["secret", "tls"])
+def test_a_crowd_of_callers_does_not_hold_up_the_node(mode, certificates, caplog):
+    """If all of them begin TLS at the same moment, the node answers some, takes a step, and then answers more."""
+    with a_net(certificates, caplog) as net, ExitStack() as stack:
+        host = net.host(free_addresses(1)[0], [], mode)
+        callers = {}
+        for _ in range(HANDSHAKES_PER_TICK + 3):
+            end = End("", certificates.security(mode), called=host.address, cluster="", node_id="")
+            sock = stack.enter_context(socket.create_connection(split_address(host.address), 60))
+            callers[sock] = end
+            if mode == "secret":
+                sock.sendall(end.take())
+                net.run(lambda: select.select([sock], [], [], 0)[0])  # noqa: B023
+                end.receive(sock.recv(4096))
+        accepted = host.wire._connections.values()
+        net.run(lambda: len(accepted) == len(callers))
+        for sock, end in callers.items():
+            sock.sendall(end.take())
+        wait_until(lambda: all(select.select([each.sock], [], [], 0)[0] for each in accepted), "all have begun TLS")
+        host.poller.poll(0)
+        assert sum(each.session.tls is not None for each in accepted) == HANDSHAKES_PER_TICK
+        assert host.wire.due <= net.now
+        net.run(lambda: all(each.session.tls is not None for each in accepted))
