@@ -327,7 +327,9 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
 def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certificates, protection, founding):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     tls = {name: str(getattr(certificates.good, name)) for name in ("cert", "key", "ca")}
-    common = {protection: {"secret": SECRET, "secret_file": str(tmp_path / "secret"), "tls": tls}[protection]}
+    (tmp_path / "next").write_text("the next secret\n")
+    files = [str(tmp_path / "secret"), str(tmp_path / "next")]
+    common = {protection: {"secret": SECRET, "secret_file": files, "tls": tls}[protection]}
     [address] = free_addresses(1)
     section = {"address": address, founding: [address], **common}
     section |= {"voter_count": 1} if founding == "discover" else {}
