@@ -5,7 +5,8 @@ Rules:
 1. Values are compared and written as bytes, so neither a codec nor a type can change them.
 2. A key is left alone if it has a lease now, had one then, or would have expired by now. Any other key gets its old
    deadline back, and a job its priority, delay, attempts and name.
-3. Keys are deleted first, which makes room for the others. Each command is small, so that it holds up no other write.
+3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
+   command is small, so that it holds up no other write.
 """
 
 from __future__ import annotations
@@ -59,6 +60,11 @@ class Deviation(NamedTuple):
         assert item is not None
         return item.key
 
+    @property
+    def shrinks(self) -> bool:
+        """Whether the key gets a smaller value."""
+        return self.then is not None and self.now is not None and len(self.then.value) < len(self.now.value)
+
 
 class Reverting:
     """One call of `revert`. Run `compare` first, and then `write`."""
@@ -83,7 +89,7 @@ class Reverting:
             if row is None or (row.lease is None and not _is_same(item, expiring is not None, row)):
                 writes.append(Deviation(item, row))
         deletes = [Deviation(None, row) for row in present.values() if row.lease is None]
-        self.differences = deletes + writes
+        self.differences = deletes + sorted(writes, key=lambda each: not each.shrinks)
         added = sum(each.now is None for each in writes)
         return Reverted(added, len(writes) - added, len(deletes))
 

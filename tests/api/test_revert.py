@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import Archive, HistoryLost, ReplicatedDict, Reverted, StorageError
+from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from tests.support.clusters import QUICK, alone, standing_still
@@ -81,6 +81,16 @@ def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
         d["written"] = 2
         core_of(d).run(plan.write, 60, lambda done: None)
         assert dict(d) == {"leased": 2, "written": 1}
+
+
+def test_a_full_dict_is_reverted(tmp_path, now):
+    """A value that has grown is reverted first, because the deleted keys need its room."""
+    with ReplicatedDict(tmp_path / "d", options=Options(max_dict_bytes=500_000)) as d:
+        d.update(a=bytes(300_000), z=1)
+        past = now()
+        del d["a"]
+        d["z"] = bytes(400_000)
+        assert d.revert(past) == (1, 1, 0) and d["z"] == 1
 
 
 def test_only_an_earlier_state_is_accepted(d):
