@@ -120,7 +120,8 @@ class Options:
     history_bytes: int = 64 * MiB
     """How much memory a node may use for the changes that it keeps for watches, in bytes. The memory that the dict
     itself needs is not included. One large command may exceed both limits until a few more writes are made. A
-    member with less than 1 GiB of memory lowers the default to a sixteenth of its memory."""
+    member with less than 1 GiB of memory lowers the default as the dict gets full, down to a sixteenth of that
+    memory."""
 
     switch_interval: float | None = 0.0002
     """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or

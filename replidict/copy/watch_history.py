@@ -214,7 +214,9 @@ class History:
         self.copying = 0
         """How many of the open taps are not watches."""
         self._machine = machine
-        self._most_entries, self._most_bytes = most_entries, most_bytes
+        self._most_entries = most_entries
+        self.most_bytes = most_bytes
+        """If this is lowered, the next change drops what no longer fits."""
         self._pieces: dict[int, _Piece] = {}  # by number
         self._first = self.end = 0  # the numbers of the oldest piece and of the next one to add
         self._entries = self._bytes = 0
@@ -278,7 +280,7 @@ class History:
             for each in changes:
                 size += len(each.key) + len(each.previous or b"")
         number = self.end
-        if len(changes) > self._most_entries or size > self._most_bytes:
+        if len(changes) > self._most_entries or size > self.most_bytes:
             if changes[0].revision != changes[-1].revision:
                 for _, command in groupby(changes, attrgetter("revision")):
                     self.keep(tuple(command))
@@ -286,8 +288,8 @@ class History:
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
             least = self._entries - DROP_AT_ONCE - (0 if type(changes) is Removal else 2 * len(changes))
-            while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
-                if self._entries <= least and self._bytes <= self._most_bytes:
+            while self._entries + len(changes) > self._most_entries or self._bytes + size > self.most_bytes:
+                if self._entries <= least and self._bytes <= self.most_bytes:
                     break  # rule 2
                 self._drop_first()
             self._pieces[number] = _Piece(changes, size)

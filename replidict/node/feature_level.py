@@ -79,6 +79,13 @@ class FeatureLevel:
         return self._engine.machine.level
 
     @property
+    def for_next_entry(self) -> int:
+        """The level that is in force for the next entry that this node appends as the leader. The entry that raises it
+        may not be applied yet."""
+        term, level = self._proposed
+        return max(self.current, level) if term == self._engine.state.term else self.current
+
+    @property
     def waits_for(self) -> str | None:
         """Why the cluster has not reached the level of this release, or None if it has. Thread-safe."""
         return self.obstacle(self.release.level) if self.current < self.release.level else None

@@ -117,7 +117,7 @@ class RaftNode(DictCopy, EngineListener):
         self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
-        self._limit_keeper = LimitKeeper(self.engine)
+        self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, memory)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)

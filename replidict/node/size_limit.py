@@ -8,15 +8,21 @@ Rules:
    its last limit until it is removed, because it must be able to come back and catch up.
 3. A member holds the dict twice while it installs a snapshot, so its share is less than half. A node without an address
    never gets a snapshot.
+4. The watch history may also use the room that the dict doesn't need yet. So on a small machine, it is shorter than its
+   default only while the dict is large.
+5. The limits follow directly on the entry that raises the level, or that begins a term, if all members have reported by
+   then. So no write comes between the two, and is judged without a limit or by an old one.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from replidict.copy.watch_history import History
 from replidict.machine import commands as cmd
 from replidict.machine.size.limit import SizeLimit
 from replidict.machine.size.total import size_of
+from replidict.node.feature_level import FeatureLevel
 from replidict.options import NO_NETWORK, MiB, Options
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
@@ -28,8 +34,7 @@ RESERVE = 128 * MiB
 """The memory that is set aside for the interpreter, the stacks of its threads, and the buffers for disk and network."""
 
 HISTORY_SHARE, LOG_SHARE = 1 / 16, 1 / 32
-"""The largest shares of the memory for the watch history, unless the program has changed `Options.history_bytes`, and
-for the log entries in memory."""
+"""The shares of the memory for the watch history of a full dict (rule 4), and for the log entries in memory."""
 
 SHARE, SHARE_ALONE = 0.45, 0.7
 """The dict's share of the remaining memory, with and without an address (rule 3)."""
@@ -43,23 +48,26 @@ second."""
 
 
 def fitted(options: Options, memory: int, address: str) -> Options:
-    """Return the options with `history_bytes` and `max_dict_bytes` set for a node that may use `memory` bytes."""
-    if options.history_bytes == Options.history_bytes:
-        options = replace(options, history_bytes=min(options.history_bytes, int(memory * HISTORY_SHARE)))
+    """Return the options with `max_dict_bytes` set for a node that may use `memory` bytes."""
     if options.max_dict_bytes is not None:
         return options
+    return replace(options, max_dict_bytes=_default_limit(options, memory, address))
+
+
+def _default_limit(options: Options, memory: int, address: str) -> int:
     caches = min(options.history_bytes, memory * HISTORY_SHARE) + min(MEMORY_BYTES, memory * LOG_SHARE)
     share = (memory - RESERVE - caches) * (SHARE_ALONE if address == NO_NETWORK else SHARE)
-    return replace(options, max_dict_bytes=min(int(max(share, memory * LEAST_SHARE)), 2**40 - 1))
+    return min(int(max(share, memory * LEAST_SHARE)), 2**40 - 1)
 
 
 class LimitKeeper:
     """Puts the members' limits into the log, and warns when the dict gets full. For the node's thread."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, level: FeatureLevel, history: History, memory: int | None) -> None:
+        """`memory` is how many bytes this process may use, if that is known."""
+        self._engine, self._level, self._history, self._memory = engine, level, history, memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
-        self._has_warned = False
+        self._has_warned = self._has_warned_ahead = False
         self._refusals = 0
 
     @property
@@ -72,11 +80,13 @@ class LimitKeeper:
     def step(self) -> None:
         """Propose the limits if they have changed (rule 2), and warn if the dict is full or nearly so."""
         engine = self._engine
-        if engine.state.is_leader and engine.machine.level >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
+        if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
-        if (limit := engine.machine.size_limit) is None:
-            return
         size, refusals = size_of(engine.machine), engine.machine.refused_as_full
+        self._fit_history(size)
+        if (limit := engine.machine.size_limit) is None:
+            self._warn_ahead(size)
+            return
         if refusals > self._refusals and engine.state.is_leader:
             engine.state.warn("a full dict", f"a write was refused with DictFull: {self._describe(size, limit)}")
         self._refusals = refusals
@@ -85,6 +95,25 @@ class LimitKeeper:
         elif size >= WARN_AT * limit.bytes and not self._has_warned:
             self._has_warned = True
             logger.warning("%s: %s", engine.address, self._describe(size, limit))
+
+    def _fit_history(self, size: int) -> None:
+        """Follow rule 4, unless the program has chosen the size of the history."""
+        options, memory = self._engine.state.options, self._memory
+        if memory is not None and options.history_bytes == Options.history_bytes:
+            unused = max(_default_limit(options, memory, self._engine.address) - size, 0)
+            self._history.most_bytes = min(options.history_bytes, int(memory * HISTORY_SHARE) + unused)
+
+    def _warn_ahead(self, size: int) -> None:
+        """During an upgrade, warn once if the dict will be nearly full as soon as it has a limit."""
+        engine, most = self._engine, self._engine.state.options.max_dict_bytes
+        is_upgrading = self._level.for_next_entry < cmd.LIMITS_LEVEL
+        if is_upgrading and most and size >= WARN_AT * most and not self._has_warned_ahead:
+            self._has_warned_ahead = True
+            logger.warning(
+                "%s: the dict has %s bytes, and from feature level %d on, this node lets it grow to only %s. Before "
+                "you upgrade the last member, delete keys, or give this node more memory or a higher max_dict_bytes",
+                engine.address, f"{size:,}", cmd.LIMITS_LEVEL, f"{most:,}",
+            )  # fmt: skip
 
     def _describe(self, size: int, limit: SizeLimit) -> str:
         smallest = [self._engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]
@@ -98,12 +127,14 @@ class LimitKeeper:
         engine, state = self._engine, self._engine.state
         term, known = self._proposed
         if term != state.term:
-            if state.log.term_at(state.last_applied) != state.term:
-                return  # the log may have limits that are not applied yet
             known = {} if engine.machine.size_limit is None else engine.machine.size_limit.members
         said = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
         said[state.address] = state.options.max_dict_bytes or 0
         limits = {name: limit for name in sorted(state.members.all) if (limit := said.get(name, known.get(name)))}
+        # Until an entry of this term is applied, the log may have later limits than `known`.
+        is_unsure = term != state.term and state.log.term_at(state.last_applied) != state.term
+        if is_unsure and (limits == known or not state.members.all <= said.keys()):
+            return
         if limits != known:
             engine.propose(cmd.encode(cmd.SetLimits(limits)))
         self._proposed = (state.term, limits)

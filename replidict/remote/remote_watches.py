@@ -69,7 +69,7 @@ class _WatchHistory(History):
         if is_catching_up:
             size = sum(PIECE_BYTES + CHANGE_BYTES + len(each.key) + len(each.previous or b"") for each in events)
             self._most_entries = max(self._most_entries, self._options.history_entries + len(events))
-            self._most_bytes = max(self._most_bytes, self._options.history_bytes + size)
+            self.most_bytes = max(self.most_bytes, self._options.history_bytes + size)
         self.keep(events)
 
     def skip_to(self, revision: int, oldest: int) -> None:

@@ -59,7 +59,7 @@ CHAOS_TESTS: dict[str, list[Option]] = {
     ],
     "deploy": [("--rounds", 2, "how often each node is replaced"), ("--stall", 3.0, "seconds that writes may pause")],
     "full": [
-        ("--kinds", "large,huge,keys,ttl,jobs,stream", "what fills the dict"),
+        ("--kinds", "large,huge,keys,tuples,ttl,jobs,stream", "what fills the dict"),
         ("--memory", 400, "MiB for each member"),
         ("--limit", "RLIMIT_DATA", "or RLIMIT_AS"),
         ("--rounds", 2, "how often the full dict is overwritten"),

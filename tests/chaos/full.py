@@ -58,6 +58,7 @@ WRITES: dict[str, Callable[[Dict, int], object]] = {
     "large": lambda d, number: d.set(f"key/{number}", os.urandom(200_000)),
     "huge": lambda d, number: d.set(f"key/{number}", os.urandom(4 * MiB - 100)),
     "keys": lambda d, number: d.set_many(_tiny(number)),
+    "tuples": lambda d, number: d.set_many({("key", each): each for each in _tiny(number).values()}),
     "ttl": lambda d, number: d.set_many(_tiny(number), ttl=86400),
     "jobs": lambda d, _: _entries(d, lambda t: d.queue("jobs/").put(1, t, delay=86400)),
     "stream": lambda d, _: _entries(d, lambda t: d.stream("log/").append(1, t)),

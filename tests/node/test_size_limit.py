@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from replidict import DictFull, NotCommitted, Options
+from replidict.machine import commands as cmd
+from replidict.node.feature_level import FeatureLevel
 from replidict.node.size_limit import fitted
 from replidict.options import NO_NETWORK, MiB
 from replidict.server import node_runner
@@ -115,7 +117,44 @@ def test_the_default_limit(memory: int, member: int, single: int) -> None:
     assert [limit // MiB for limit in limits] == [member, single]
 
 
-def test_little_memory_shrinks_only_the_default_history() -> None:
-    """A program that has chosen `history_bytes` keeps it."""
-    assert fitted(Options(), 256 * MiB, NO_NETWORK).history_bytes == 16 * MiB
-    assert fitted(Options(history_bytes=100 * MiB), 256 * MiB, NO_NETWORK).history_bytes == 100 * MiB
+@pytest.mark.parametrize(("chosen", "filling", "kept"), [(None, 0, True), (None, 16, False), (60, 16, True)])
+def test_the_history_gives_way_only_to_a_large_dict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chosen: int | None, filling: int, kept: bool
+) -> None:
+    """With little memory and a small dict, a watch can still fall far behind. A program that has chosen `history_bytes`
+    keeps it."""
+    unit = MiB // 16
+    monkeypatch.setattr(node_runner, "memory_limit", lambda: 128 * unit)
+    options = replace(QUICK, max_dict_bytes=10**9, history_bytes=chosen * unit if chosen else Options.history_bytes)
+    with Dict(tmp_path, options=options) as d:
+        before = d.set("filling", bytes(filling * unit))
+        node_of(d).call(lambda: None).wait(60)  # a full step follows
+        for number in range(14):
+            d["a"] = bytes([number]) * unit
+        d.barrier()
+        assert (node_of(d).history.oldest <= before) is kept
+
+
+def test_no_write_precedes_the_limit(tmp_path: Path) -> None:
+    """The limits follow directly on the entry that raises the level, even if a write is waiting."""
+    addresses = free_addresses(2)
+    with open_member(tmp_path, addresses, 0, options=SMALL, timeout=60) as d:
+        d.submit("a", 1)
+        with open_member(tmp_path, addresses, 1, options=SMALL):
+            wait_until(lambda: d.status().max_dict_bytes is not None, "there is a limit")
+            node = node_of(d)
+            entries = node.call_and_wait(lambda: node.engine.log.entries_from(1, MiB))
+    commands = [cmd.decode(entry.command) for entry in entries]
+    before = commands[[*map(type, commands)].index(cmd.SetLimits) - 1]
+    assert isinstance(before, cmd.RaiseLevel) and before.level == cmd.LIMITS_LEVEL
+
+
+def test_a_member_warns_before_the_limit_applies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """While the level is held back, the dict still grows, and there is time to raise the limit."""
+    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda _: "serves an old program")
+    with Dict(tmp_path, options=SMALL) as d:
+        d["a"] = bytes(20_000)
+        node_of(d).call(lambda: None).wait(60)
+        wait_until(lambda: "lets it grow to only 10,000" in caplog.text, "the warning")
