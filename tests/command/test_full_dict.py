@@ -49,7 +49,7 @@ def test_the_flag_of_serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text
     """It takes a size with a unit. The error for anything else names the flag."""
     runs: list[tuple[Any, ...]] = []
     monkeypatch.setattr(server, "run", lambda *given: runs.append(given))
-    words = [*"serve --addr a:1 --http :2 --bootstrap --data".split(), str(tmp_path), "--max-dict-bytes", text]
+    words = ["serve", "--addr=a:1", "--http=:2", "--bootstrap", "--data", str(tmp_path), "--max-dict-bytes", text]
     done = CliRunner().invoke(main, words)
     if expected is None:
         assert (done.exit_code, "--max-dict-bytes" in done.stderr) == (2, True), done.output
