@@ -546,7 +546,7 @@ class CreateTokenRequest(WriteRequest, frozen=True, tag=110):
     verifier: bytes
     read: _Prefixes
     write: _Prefixes
-    ttl: float | None
+    ttl: Annotated[float, msgspec.Meta(gt=0)] | None
 
 
 class ListTokensRequest(_Request, frozen=True, tag=111):
