@@ -50,7 +50,7 @@ from replidict.errors import (
     raise_copy,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, work_of
+from replidict.machine.access.guard import BATCH_WORK, TOO_MANY_KEYS, work_of
 from replidict.machine.codec import LABEL, LARGE, encode_large
 from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
@@ -383,7 +383,10 @@ class Proposals:
                 self._refuse([write], NotCommitted(why))
                 continue
             if self.has_token:
-                work += work_of(write.operation)
+                if (its_work := work_of(write.operation)) > BATCH_WORK:
+                    self._refuse([write], EncodingError(TOO_MANY_KEYS))
+                    continue
+                work += its_work
             if too_new or (writes and (size + write.size > self._options.max_command_bytes or work > BATCH_WORK)):
                 self._queue.appendleft(write)
                 break

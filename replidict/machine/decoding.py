@@ -161,6 +161,32 @@ def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_Partly
     return at, None
 
 
+def has_more_parts(data: bytes | bytearray, most: int) -> bool:
+    """Whether MessagePack data has more than `most` scalars and containers. Nothing is decoded, so this takes no memory.
+    An extension counts as a scalar. Invalid data raises no error."""
+    at, end = 0, len(data)
+    if end <= most:
+        return False
+    for _ in range(most):
+        head = data[at]
+        if head < 0xC0:
+            at += 1 + (head & 31 if head >= 0xA0 else 0)
+        elif width := _SIZED.get(head) or _EXT.get(head):
+            at += 1 + width + (head in _EXT) + int.from_bytes(data[at + 1 : at + 1 + width], "big")
+        else:
+            at += _SKIPPED.get(head, 1)
+        if at >= end:
+            return False
+    return True
+
+
+_SKIPPED: Final = (
+    _FIXED
+    | {head: 1 + width for head, (_, width) in _COUNTED.items()}
+    | {head: 2 + length for head, length in _FIXED_EXT.items()}
+)
+
+
 def _number(data: bytes, at: int, width: int) -> int:
     if at + width > len(data):
         raise NotEncoded(_ENDED)

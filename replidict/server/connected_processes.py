@@ -32,11 +32,12 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import descriptor_limit
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.server.effect_feed import EffectFeed
 from replidict.server.token_feed import Allowance, TokenFeed
-from replidict.server.token_holders import check_message
+from replidict.server.token_holders import check_message, check_parts
 from replidict.status import without_digest
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
@@ -50,6 +51,9 @@ Elsewhere, half of the usual 1,024 descriptors must remain for the node's files 
 
 WAITING_MAX = 32
 """How many more connections are kept open, for side connections and for telling processes why they are refused."""
+
+UNPACED_BYTES = 16 * 1024
+"""If processes with a token send more than this between two steps, handling it counts as long work."""
 
 FAREWELL = 2.0
 """How long the connection of a process whose token has ended stays open, so that it can read why, in seconds."""
@@ -99,6 +103,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         self._checked_tokens: object = None
         self._dismissed: deque[tuple[float, _RemoteProcess]] = deque()  # each with the time at which it is closed
         self._token_status: bytes | None = None  # `_status`, as processes with a token get it
+        self._token_bytes = 0  # how much processes with a token have sent since the last step
 
     def add(self, connection: IncomingConnection) -> None:
         """Serve a process that has authenticated."""
@@ -117,6 +122,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
 
     @override
     def step(self) -> None:
+        self._token_bytes = 0
         self._check_tokens()
         while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
             self._dismissed[0][1].connection.close()
@@ -138,6 +144,10 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._check_tokens()
             if process.is_dismissed:
                 return
+            self._token_bytes += len(body)
+            if self._token_bytes > UNPACED_BYTES:
+                keep_alive()
+            check_parts(body)
         try:
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:

@@ -249,8 +249,9 @@ class EffectFeed:
         """Add to what the process is told."""
         history, feeds = self._node.history, self._feeds
         history.follow()
-        for prefix in {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}:
-            self._prefixes += (prefix,)
+        added = {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}
+        self._prefixes += (*added,)
+        for prefix in added:
             self._taps[prefix] = Tap(
                 history, Interest(prefix=prefix or None), self._notify, history.newest, is_watch=False
             )
@@ -324,17 +325,20 @@ class EffectFeed:
 
     def cancel(self, numbers: Iterable[int]) -> None:
         """End watches, pins and queries."""
+        unpinned = set()
         for number in numbers:
             if (tap := self._watches.pop(number, None) or self._taps.pop(number, None)) is not None:
                 tap.close()
-            if number in self._pins and (key := self._pins.pop(number)) not in self._pins.values():
-                _discard(self._feeds.of_pin, key, self)
+            if number in self._pins:
+                unpinned.add(self._pins.pop(number))
             if (read := self._reads.pop(number, None)) is not None:
                 read.abandoned = True
             for table in (self._changed_watches, self._quick, self._scans, self._answers):
                 table.pop(number, None)
             if number == self._scanning:
                 self._scanning = self._pages = None
+        for key in unpinned and unpinned.difference(self._pins.values()):
+            _discard(self._feeds.of_pin, key, self)
 
     def end(self) -> None:
         """Remove this feed from all indexes."""

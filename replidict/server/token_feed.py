@@ -26,25 +26,27 @@ from replidict.copy import effects as fx
 from replidict.copy.queries import Find, Query, pack_text, unpack_text
 from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, lease_of, result_bytes, work_of
+from replidict.machine.access.guard import BATCH_WORK, TOO_MANY_KEYS, lease_of, result_bytes, work_of, work_of_keys
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import parts_of
 from replidict.machine.codec import LABEL, decode_key, encode_key
+from replidict.machine.decoding import has_more_parts
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import BatchApplied, Refusal, SessionOpened
 from replidict.operations.token_answers import answer_for, check_query
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
+from replidict.runtime.long_work import paced
 from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
-from replidict.server.token_holders import is_value
+from replidict.server.token_holders import PARTS_MAX, is_value
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
 """How much memory the watches, queries, unanswered writes and unread results of one token may take on a node."""
 
 WATCHES_MAX = 10_000
-"""How many watches and registrations one process may have."""
+"""How many watches, registrations and copied prefixes one process may have."""
 
 BATCHES_MAX = 64
 """How many batches of one process may wait for their outcome, or have an outcome that it has not read."""
@@ -115,15 +117,17 @@ class TokenFeed(EffectFeed):
         if len({*numbers}) < len(numbers):
             raise ValueError("two watches or pins have the same number")
         self.cancel(numbers)
-        if len(self._watches) + len(self._pins) + len(numbers) > WATCHES_MAX:
-            raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches and registrations")
+        keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
+        if len(self._watches) + len(self._pins) + work_of_keys(keys) + len(wanted.prefixes) > WATCHES_MAX:
+            raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
         followed = len(wanted.leases) + len(wanted.requests)
         self._ask_for("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
         sizes = {number: len(key) for number, key in wanted.pins}
         sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
-        if max(sizes.values(), default=0) > self._options.max_key_bytes:
-            raise ValueError("the key or prefix of a watch is too long")
+        if max(chain(sizes.values(), map(len, wanted.prefixes)), default=0) > self._options.max_key_bytes:
+            raise ValueError("a key or prefix is too long")
         prefixes = () if self._has_subscribed else self._access.visible(*map(unpack_text, wanted.prefixes))
+        self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in prefixes))
         pins = [(number, key) for number, key in wanted.pins if self._access.may_read(canonical_key(key))]
         self._has_subscribed = True
         super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins))
@@ -135,7 +139,10 @@ class TokenFeed(EffectFeed):
         if message.number in self._charges:
             raise ValueError("the number of a query is already in use")
         self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
-        super().ask(message)
+        if has_more_parts(message.query, PARTS_MAX):
+            self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
+        else:
+            super().ask(message)
 
     @override
     def cancel(self, numbers: Iterable[int]) -> None:
@@ -165,7 +172,7 @@ class TokenFeed(EffectFeed):
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None
-            operations = [*map(self._screened, command.operations)]
+            operations = [*map(self._screened, paced(command.operations))]
             kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
             name = command.session, command.sequence
             command = kind(*name, command.acknowledged, operations)
@@ -286,8 +293,8 @@ class TokenFeed(EffectFeed):
 
 
 def check_encoded(operation: cmd.Operation, options: Options) -> None:
-    """Raise `EncodingError` if a key or value of an operation is too large, or would make its readers fail (rule 3)."""
-    for key in operation.named_keys():
+    """Raise `EncodingError` if a key or value of an operation is too large, or malformed (rule 3)."""
+    for key in paced(operation.named_keys()):
         if len(key) > options.max_key_bytes:
             raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")
         if not _is_key(key):

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import msgspec
 
-from replidict.errors import EncodingError
 from replidict.machine.access.rights import Access, Touch
-from replidict.machine.codec import LABEL, decode
+from replidict.machine.codec import LABEL
+from replidict.machine.decoding import has_more_parts
 from replidict.protocol import copy_messages as msg
 from replidict.transport.framing import WireError
 
 MESSAGE_BYTES = 4 * 1024 * 1024
-"""The maximum size of a message that is not a write."""
+"""The maximum size of a message that is not a write or a query."""
+
+PARTS_MAX = 300_000
+"""How many scalars and containers a message, command or query may have. Each takes memory and time when it is decoded,
+however short it is."""
 
 DECODED_MAX = 256 * 1024
-"""A larger value is not decoded to check it, because that could take much memory. Only its structure is checked."""
+"""A larger value of a client's request is not decoded, because that could take much memory."""
 
 _check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
@@ -35,10 +39,18 @@ MESSAGES: dict[type, Touch | None] = {
 message is refused."""
 
 
+def check_parts(data: bytes | bytearray) -> None:
+    """Raise `WireError` if a message or command has too many parts to be decoded."""
+    if has_more_parts(data, PARTS_MAX):
+        raise WireError("protocol", f"a message has more than {PARTS_MAX:,} parts")
+
+
 def check_message(access: Access, message: msg.FromConnected, size: int) -> None:
     """Raise `AccessDenied` if a token may not send this message, or `WireError` if it is invalid."""
-    if size > MESSAGE_BYTES and not isinstance(message, msg.Forward):
+    if size > MESSAGE_BYTES and not isinstance(message, msg.Forward | msg.AskQuery):
         raise WireError("protocol", f"a message of {size:,} bytes is too large")
+    if isinstance(message, msg.Forward):
+        check_parts(message.command)
     if isinstance(message, msg.Connect) and message.subscribe is None:
         raise WireError("protocol", "a process with a token can't get the log")
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))
@@ -47,11 +59,12 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
 
 
 def is_value(data: bytes) -> bool:
-    """A value of a custom codec can't be checked, because the node may not have that codec."""
+    """Check only the structure of a value, because decoding it could hold the GIL for seconds, as a set of numbers with
+    the same hash does. A value of a custom codec can't be checked, because the node may not have that codec."""
     if data.startswith(LABEL):
         return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
     try:
-        (decode if len(data) <= DECODED_MAX else _check_structure)(data)
-    except (EncodingError, msgspec.DecodeError, RecursionError) as error:
-        return isinstance(error.__cause__, KeyError)  # a time zone that this machine lacks
+        _check_structure(data)
+    except (msgspec.DecodeError, RecursionError):
+        return False
     return True

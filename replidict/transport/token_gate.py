@@ -7,9 +7,7 @@ Rules:
    takes too long, the caller is told to try again.
 2. A node without a secret makes its certificate when it first needs one, in another thread. The handshake waits for
    that, too.
-3. Tokens leave an eighth of the places for connected processes to programs that have the secret or a certificate. A
-   token gets another place only while it has fewer than remain. So it never takes more than half of what the other
-   tokens have left.
+3. A token gets only a share of the places for connected processes (see `runtime.shares`).
 4. The incomplete messages of one token's processes use at most `INCOMPLETE_BYTES` plus the largest frame.
 
 `admission` has the limits for clients that send requests.
@@ -21,6 +19,7 @@ from collections.abc import Callable
 from math import inf
 
 from replidict.errors import SecurityError
+from replidict.runtime.shares import Shares
 from replidict.runtime.threads import CallInThread
 from replidict.transport.certificate import Certificate, make_certificate
 from replidict.transport.framing import WireError
@@ -45,6 +44,7 @@ class TokenGate:
         self.waiting: dict[SocketConnection, float] = {}
         """The handshakes that wait, each with the time at which its `Hello` arrived."""
         self._processes: dict[str, set[SocketConnection]] = {}  # by token id
+        self._shares = Shares()
         self.fresh_as_of: Callable[[], float] = lambda: inf
         """Returns the time up to which the node's copy includes everything that was committed."""
         self.identity: Callable[[], str] = lambda: ""
@@ -62,7 +62,7 @@ class TokenGate:
                 self._end(connection, session.token_refusal(UNKNOWN, self.identity()))
                 return
             why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
-        elif session.keeps_copy and not self._has_place(token_id):
+        elif session.keeps_copy and not self._shares.is_within_share(token_id, self.places):
             held = len(self._processes.get(token_id, ()))
             why = f"this node has no room for more than {held} processes with this token: close some, or add a member"
             self._refuse(connection, "share", why)
@@ -98,13 +98,9 @@ class TokenGate:
         self._traffic.say(connection)
         self._traffic.fail(connection, error.code, error.text)
 
-    def _has_place(self, token_id: str) -> bool:
-        remaining = self.places - self.places // 8 - sum(map(len, self._processes.values()))
-        return len(self._processes.get(token_id, ())) < remaining
-
     def add_process(self, connection: SocketConnection, token_id: str) -> bool:
         """Count a process that has authenticated. Returns False if others have taken its place since its `Hello`."""
-        if has_place := self._has_place(token_id):
+        if has_place := self._shares.take(token_id, self.places):
             self._processes.setdefault(token_id, set()).add(connection)
         return has_place
 
@@ -116,7 +112,8 @@ class TokenGate:
     def forget(self, connection: SocketConnection) -> None:
         """Remove a connection that has failed."""
         self.waiting.pop(connection, None)
-        if (token_id := connection.session.token_id) is not None and token_id in self._processes:
-            self._processes[token_id].discard(connection)
+        if (token_id := connection.session.token_id) is not None and connection in self._processes.get(token_id, ()):
+            self._processes[token_id].remove(connection)
+            self._shares.give_back(token_id)
             if not self._processes[token_id]:
                 del self._processes[token_id]

@@ -11,17 +11,18 @@ from typing import get_args
 
 import pytest
 
-from replidict import AccessDenied, Options, ReplicatedDict
+from replidict import AccessDenied, Options, ReplicatedDict, ReplidictError
 from replidict.copy import effects as fx
 from replidict.copy import queries as q
 from replidict.machine import commands as cmd
 from replidict.machine.access import guard
 from replidict.machine.codec import encode, encode_key
+from replidict.machine.decoding import has_more_parts
 from replidict.machine.key_range import KeyRange
 from replidict.operations import token_answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import token_feed
-from replidict.server.token_holders import MESSAGES
+from replidict.server.token_holders import MESSAGES, PARTS_MAX, is_value
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
@@ -156,7 +157,7 @@ def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, toke
 def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
     """The other writes of the batch are applied."""
     key, value, options = encode_key("own/a"), encode(1), Options()
-    bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\xd4\x63\x00")]), cmd.Put(b"\xd9\x05own/a", value)]
+    bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\x92\x01")]), cmd.Put(b"\xd9\x05own/a", value)]
     bad += [cmd.Transact([], [cmd.Enqueue(cmd.Append("own/s/", b"", None))]), cmd.Put(key, b"\x91" * 2**19)]
     bad += [cmd.Put(encode_key("own/" * options.max_key_bytes), value), cmd.Put(key, encode(bytes(2**22 + 1000)))]
     with holder_of(node, token) as holder:
@@ -175,6 +176,57 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
         assert holder.write(*[clear] * 200) is None
+
+
+def test_one_call_names_a_limited_number_of_keys(node, token):
+    """The call is refused, and the program goes on. A long key that is not a str counts as many."""
+    keys = dict.fromkeys(map("own/{}".format, range(guard.BATCH_WORK + 1)), 1)
+    with connect(node, node.create_token("all", write=""), copy=False) as d:
+        for refused in (keys, {(n, bytes(60_000)): 1 for n in range(6)}):
+            with pytest.raises(ReplidictError, match="at most 10,000 keys"):
+                d.update(refused)
+            with pytest.raises(ReplidictError, match="at most 10,000 keys"):
+                d.transact(lambda t, refused=refused: t.update(refused))
+        keys.popitem()
+        d.update(keys)
+    with holder_of(node, token) as holder:
+        holder.connect(msg.Subscribe([], []))
+        for many in (guard.BATCH_WORK + 1, PARTS_MAX):
+            assert "at most 10,000 keys" in holder.ask(q.Find([encode_key("own/a")] * many)).error[1]
+    assert len(node) == guard.BATCH_WORK
+
+
+def forwarded(*operations):
+    return msg.Forward(cmd.encode(cmd.Batch(2**40, 1, 0, list(operations))))
+
+
+TOO_MUCH = {
+    "numbers": lambda: msg.Cancel([1] * PARTS_MAX),
+    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * PARTS_MAX, None)),
+    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * 3 * guard.BATCH_WORK)),
+    "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
+    "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
+}
+
+
+@pytest.mark.parametrize("what", TOO_MUCH)
+def test_a_message_that_would_hold_up_the_node_ends_the_connection(node, token, what):
+    """Tiny elements take far more time and memory than their bytes."""
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).send(TOO_MUCH[what]())
+        assert holder.ask(q.NOTHING_BUT_ORDER) is None
+
+
+@pytest.mark.parametrize("part", [1, -1, 300, 2**40, 1.5, None, "x" * 9, "x" * 300, bytes(9), 2**70, [], {}])
+def test_parts_are_counted_without_decoding(part):
+    """A container counts as one part, besides its elements."""
+    data = encode([part] * 20)
+    assert has_more_parts(data, 20) and not has_more_parts(data, 21)
+
+
+def test_a_node_does_not_decode_a_value_to_check_it():
+    """Decoding can take seconds. This extension is unknown, which only decoding would show."""
+    assert is_value(b"\xd4\x63\x00")
 
 
 def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypatch):

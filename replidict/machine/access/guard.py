@@ -11,7 +11,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from functools import cached_property
 from itertools import chain, islice
 from typing import Any
@@ -29,7 +29,7 @@ from replidict.machine.equality import canonical_key
 from replidict.machine.key_map import KeyMap
 from replidict.machine.key_range import KeyRange
 from replidict.machine.transactions import summaries_in
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import keep_alive, paced
 
 SESSIONS_MAX = 4096
 """If a token has more sessions, its least recently used one is closed."""
@@ -48,13 +48,20 @@ COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
 
 BATCH_WORK = 10_000
-"""How much `work_of` the writes of one batch may have. No entry of the log may hold up the nodes for long."""
+"""How much `work_of` the writes of one batch may have, and so how many keys one write or query may name. No entry of the
+log may hold up the nodes for long."""
+
+TOO_MANY_KEYS = (
+    f"with a token, one call or transaction may name at most {BATCH_WORK:,} keys, or fewer if they are long and not "
+    "str: use fewer at a time"
+)
 
 _SCAN = BATCH_WORK // 32
 _WORK: dict[type, int] = {
-    cmd.CompareAndSet: 10,
     cmd.Take: 100,
-    **dict.fromkeys([cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN),
+    **dict.fromkeys(
+        [cmd.CompareAndSet, cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN
+    ),
 }
 
 LEASES_END_WITHIN = 10_000
@@ -72,7 +79,21 @@ def work_of(operation: Part) -> int:
     """Return how long an operation may take, relative to a plain write. Some must search all keys, or a large value."""
     if isinstance(operation, cmd.Fenced | cmd.Expiring):
         return work_of(operation.operation)
-    return _WORK.get(type(operation), 1)
+    if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
+        return 1 + len(operation.leases) // 4
+    least = _WORK.get(type(operation), 1)
+    if not isinstance(operation, cmd.Transact):
+        return max(least, work_of_keys(operation.named_keys()))
+    written = [key for write in operation.writes for key in write.named_keys() or [b""]]
+    return max(least, work_of_keys(written), work_of_keys([key for key, _ in operation.checks]))
+
+
+def work_of_keys(keys: Collection[bytes]) -> int:
+    """Like `work_of`, for encoded keys. A key that is not a str is taken apart in Python, so its length counts too."""
+    return len(keys) + sum(len(key) // 32 for key in keys if len(key) >= 32 and key[0] not in _STR_HEADS)
+
+
+_STR_HEADS = frozenset([*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB])
 
 
 def result_bytes(results: Iterable[Any]) -> int:
@@ -118,7 +139,7 @@ class TokenGuard:
     def __init__(self, keys: KeyMap, token: TokenRecord) -> None:
         self._keys, self._coordination = keys, keys.coordination
         self.token, self._access = token, token.access
-        self._new_requests = self._sum_bytes = 0
+        self._new_requests = self._sum_bytes = self._unpaced = 0
         self._new_series: set[str] = set()
 
     def admit(self, operation: cmd.Operation) -> cmd.Operation | None:
@@ -128,6 +149,10 @@ class TokenGuard:
         """
         if operation == _NO_CHANGE:
             return None
+        self._unpaced += work_of(operation)
+        if self._unpaced >= _SCAN:  # `paced` would let 2,000 slow operations pass
+            self._unpaced = 0
+            keep_alive()
         for part in parts_of(operation):
             for touch in touches_of(part):
                 self._access.check(touch)

@@ -18,6 +18,7 @@ from replidict.machine.access.rights import Touch
 from replidict.machine.coordination import PIECE
 from replidict.machine.equality import Malformed, canonical_key, key_at
 from replidict.machine.queues import DIGITS, ERROR_MAX, PRIORITY_MAX, UNSEEN
+from replidict.runtime.long_work import paced
 
 Part = cmd.Operation | cmd.Write
 """An operation, or a write within a transaction."""
@@ -50,7 +51,7 @@ def _lock(op: Any) -> list[Touch]:
 
 def _checks(op: cmd.Transact) -> Iterator[Touch]:
     """Ranges are not refused: `guard.as_seen_by` limits them to what the token may read."""
-    return (key_touch(key, writes=False) for key, _ in op.checks)
+    return (key_touch(key, writes=False) for key, _ in paced(op.checks))
 
 
 def _nothing(op: object) -> list[Touch]:
@@ -78,7 +79,7 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     cmd.FinishJob: _key,
     cmd.Remove: lambda op: [_WHOLE] if op.last else _key(op),
     cmd.Take: lambda op: [_WHOLE] if op.key is None else _key(op),
-    cmd.Update: lambda op: (key_touch(key) for key, _ in op.items),
+    cmd.Update: lambda op: (key_touch(key) for key, _ in paced(op.items)),
     cmd.PopItem: lambda op: [_WHOLE],
     cmd.Clear: lambda op: [_WHOLE],
     cmd.DeletePrefix: lambda op: [Touch("prefix", op.prefix)],
@@ -125,7 +126,7 @@ def parts_of(operation: Part) -> Iterator[Part]:
     """Yield an operation, and all operations that it contains."""
     yield operation
     if isinstance(operation, cmd.Transact):
-        for write in operation.writes:
+        for write in paced(operation.writes):
             yield from parts_of(write)
     elif (inner := getattr(operation, "operation", None)) is not None:
         yield from parts_of(inner)
