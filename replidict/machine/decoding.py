@@ -162,7 +162,7 @@ def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_Partly
 
 
 def has_more_parts(data: bytes | bytearray, most: int) -> bool:
-    """Whether MessagePack data has more than `most` scalars and containers. Nothing is decoded, so this takes no memory.
+    """Whether MessagePack data has more than `most` scalars and containers. This decodes nothing, and takes no memory.
     An extension counts as a scalar. Invalid data raises no error."""
     at, end = 0, len(data)
     if end <= most:

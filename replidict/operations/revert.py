@@ -20,6 +20,7 @@ from replidict.copy.queries import Find
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Touch
 from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
@@ -76,6 +77,7 @@ class Reverting:
 
     def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
         """Find the keys that differ."""
+        self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
         prefix, leases, now = self._keyspace.prefix, self._past.coordination.leases, self._past_now()
         rows = (yield from asking(waiter, self._keyspace.query_for_all(), seconds, linearizable=True)).rows
         present: dict[Hashable, Row] = dict(zip(canonical_keys([row.key for row in rows]), rows, strict=True))
@@ -95,6 +97,7 @@ class Reverting:
 
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
+        self._keyspace.check_access(Touch("prefix", self._keyspace.prefix))
         done, total = 0, len(self.differences)
         try:
             for part, size in self._parts():

@@ -39,7 +39,7 @@ from replidict.copy.watch_history import Interest, Tap
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import result_bytes
-from replidict.machine.access.rights import TRANSACT_LOCK
+from replidict.machine.access.rights import LOCK_KEY_MAX, TRANSACT_LOCK
 from replidict.machine.equality import canonical_key
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
@@ -70,6 +70,9 @@ RANGES_AT_ONCE = 50
 
 PENDING_MAX = 10_000
 """A process is disconnected if it has this many queries or batches whose answers it has not been sent."""
+
+TRANSACT_LOCKS_MAX = 64
+"""How many locks of transactions an update lists. One that doesn't hear of its lock only queues a bit later."""
 
 RETIMED_MAX = 10_000
 """If a process has not been told of this many new deadlines, it gets all its keys again instead."""
@@ -186,7 +189,9 @@ class EffectFeeds:
             elif kind == "series":
                 self.destroyed += data is None
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
-                self.transact_locks = [each for each in self.transact_locks if each != name] + [name] * bool(data)
+                self._note_transact_locks(
+                    [*(each for each in self.transact_locks if each != name), *[name] * bool(data)]
+                )
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
@@ -202,7 +207,10 @@ class EffectFeeds:
             feed.begin_again()
 
     def _find_transact_locks(self) -> None:
-        self.transact_locks = [name for name in self.node.lock_names if name.startswith(TRANSACT_LOCK)]
+        self._note_transact_locks(name for name in self.node.lock_names if name.startswith(TRANSACT_LOCK))
+
+    def _note_transact_locks(self, names: Iterable[str]) -> None:
+        self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
 
 
 class EffectFeed:

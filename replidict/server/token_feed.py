@@ -15,7 +15,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from itertools import chain, count
+from itertools import accumulate, chain, count
 from math import inf
 from time import thread_time
 
@@ -26,7 +26,15 @@ from replidict.copy import effects as fx
 from replidict.copy.queries import Find, Query, pack_text, unpack_text
 from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, TOO_MANY_KEYS, lease_of, result_bytes, work_of, work_of_keys
+from replidict.machine.access.guard import (
+    BATCH_WORK,
+    KEYS_MAX,
+    TOO_MANY_KEYS,
+    count_keys,
+    lease_of,
+    result_bytes,
+    work_of,
+)
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import parts_of
@@ -39,7 +47,7 @@ from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import paced
 from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
-from replidict.server.token_holders import PARTS_MAX, is_value
+from replidict.server.token_holders import COMMAND_PARTS, is_value
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
@@ -117,8 +125,9 @@ class TokenFeed(EffectFeed):
         if len({*numbers}) < len(numbers):
             raise ValueError("two watches or pins have the same number")
         self.cancel(numbers)
-        keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
-        if len(self._watches) + len(self._pins) + work_of_keys(keys) + len(wanted.prefixes) > WATCHES_MAX:
+        if count_keys([*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]) > KEYS_MAX:
+            raise self._too_much("a process watches too many long keys that are not str")
+        if len(self._watches) + len(self._pins) + len(numbers) + len(wanted.prefixes) > WATCHES_MAX:
             raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
         followed = len(wanted.leases) + len(wanted.requests)
         self._ask_for("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
@@ -139,7 +148,7 @@ class TokenFeed(EffectFeed):
         if message.number in self._charges:
             raise ValueError("the number of a query is already in use")
         self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
-        if has_more_parts(message.query, PARTS_MAX):
+        if has_more_parts(message.query, COMMAND_PARTS):
             self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
         else:
             super().ask(message)
@@ -168,7 +177,8 @@ class TokenFeed(EffectFeed):
             name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
             # Each write may bring a second operation with it (see `Write.before`).
-            if sum(map(work_of, command.operations)) > 2 * BATCH_WORK or not 0 <= command.sequence < 2**62:
+            work = accumulate(map(work_of, command.operations))
+            if any(so_far > 2 * BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None

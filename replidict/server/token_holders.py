@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from replidict.machine.access.guard import KEYS_MAX
 from replidict.machine.access.rights import Access, Touch
 from replidict.machine.codec import LABEL
 from replidict.machine.decoding import has_more_parts
@@ -13,9 +14,9 @@ from replidict.transport.framing import WireError
 MESSAGE_BYTES = 4 * 1024 * 1024
 """The maximum size of a message that is not a write or a query."""
 
-PARTS_MAX = 300_000
-"""How many scalars and containers a message, command or query may have. Each takes memory and time when it is decoded,
-however short it is."""
+MESSAGE_PARTS, COMMAND_PARTS = 200_000, 12 * KEYS_MAX
+"""How many scalars and containers a message may have, and the command or query in it. Each takes memory and time when
+it is decoded, however short it is."""
 
 DECODED_MAX = 256 * 1024
 """A larger value of a client's request is not decoded, because that could take much memory."""
@@ -39,10 +40,10 @@ MESSAGES: dict[type, Touch | None] = {
 message is refused."""
 
 
-def check_parts(data: bytes | bytearray) -> None:
+def check_parts(data: bytes | bytearray, most: int = MESSAGE_PARTS) -> None:
     """Raise `WireError` if a message or command has too many parts to be decoded."""
-    if has_more_parts(data, PARTS_MAX):
-        raise WireError("protocol", f"a message has more than {PARTS_MAX:,} parts")
+    if has_more_parts(data, most):
+        raise WireError("protocol", f"a message has more than {most:,} parts")
 
 
 def check_message(access: Access, message: msg.FromConnected, size: int) -> None:
@@ -50,7 +51,7 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     if size > MESSAGE_BYTES and not isinstance(message, msg.Forward | msg.AskQuery):
         raise WireError("protocol", f"a message of {size:,} bytes is too large")
     if isinstance(message, msg.Forward):
-        check_parts(message.command)
+        check_parts(message.command, COMMAND_PARTS)
     if isinstance(message, msg.Connect) and message.subscribe is None:
         raise WireError("protocol", "a process with a token can't get the log")
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))

@@ -201,6 +201,15 @@ def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
         assert [*map(is_denied, found)] == [False, False, False, True, True]
 
 
+def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
+    """All requests for a lock are in one row, which each change writes again."""
+    monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 2)
+    session, long = Session(machine), "own/" + "x" * guard.SHORT_REQUEST_BYTES
+    session(cmd.OpenLease(1, 1000))
+    found = session(*(acquire(long, n, 1) for n in (1, 2, 3)), acquire("own/short", 4, 1))
+    assert [*map(is_denied, found)] == [False, False, True, False]
+
+
 def test_unacknowledged_results_are_limited(machine, monkeypatch):
     """This holds for one batch, for one session, and for all sessions of a token."""
     monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 10_000)

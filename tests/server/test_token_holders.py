@@ -11,18 +11,20 @@ from typing import get_args
 
 import pytest
 
-from replidict import AccessDenied, Options, ReplicatedDict, ReplidictError
+from replidict import AccessDenied, Archive, Options, ReplicatedDict, ReplidictError
 from replidict.copy import effects as fx
 from replidict.copy import queries as q
 from replidict.machine import commands as cmd
 from replidict.machine.access import guard
+from replidict.machine.access.rights import TRANSACT_LOCK, lock_of
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.decoding import has_more_parts
 from replidict.machine.key_range import KeyRange
 from replidict.operations import token_answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import token_feed
-from replidict.server.token_holders import MESSAGES, PARTS_MAX, is_value
+from replidict.server.effect_feed import TRANSACT_LOCKS_MAX
+from replidict.server.token_holders import COMMAND_PARTS, MESSAGE_PARTS, MESSAGES, is_value
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
@@ -180,20 +182,18 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
 
 def test_one_call_names_a_limited_number_of_keys(node, token):
     """The call is refused, and the program goes on. A long key that is not a str counts as many."""
-    keys = dict.fromkeys(map("own/{}".format, range(guard.BATCH_WORK + 1)), 1)
     with connect(node, node.create_token("all", write=""), copy=False) as d:
-        for refused in (keys, {(n, bytes(60_000)): 1 for n in range(6)}):
-            with pytest.raises(ReplidictError, match="at most 10,000 keys"):
-                d.update(refused)
-            with pytest.raises(ReplidictError, match="at most 10,000 keys"):
-                d.transact(lambda t, refused=refused: t.update(refused))
-        keys.popitem()
-        d.update(keys)
+        refused = {(n, bytes(60_000)): 1 for n in range(7)}
+        with pytest.raises(ReplidictError, match="at most 100,000 keys"):
+            d.update(refused)
+        with pytest.raises(ReplidictError, match="at most 100,000 keys"):
+            d.transact(lambda t: t.update(refused))
+        d.update({"x" * 60_000 + str(n): 1 for n in range(7)})
     with holder_of(node, token) as holder:
         holder.connect(msg.Subscribe([], []))
-        for many in (guard.BATCH_WORK + 1, PARTS_MAX):
-            assert "at most 10,000 keys" in holder.ask(q.Find([encode_key("own/a")] * many)).error[1]
-    assert len(node) == guard.BATCH_WORK
+        for many in (guard.KEYS_MAX + 1, COMMAND_PARTS):
+            assert "at most 100,000 keys" in holder.ask(q.Find([encode_key(1)] * many)).error[1]
+    assert len(node) == 7
 
 
 def forwarded(*operations):
@@ -201,9 +201,9 @@ def forwarded(*operations):
 
 
 TOO_MUCH = {
-    "numbers": lambda: msg.Cancel([1] * PARTS_MAX),
-    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * PARTS_MAX, None)),
-    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * 3 * guard.BATCH_WORK)),
+    "numbers": lambda: msg.Cancel([1] * MESSAGE_PARTS),
+    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * COMMAND_PARTS, None)),
+    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (2 * guard.KEYS_MAX + 1))),
     "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
     "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
 }
@@ -227,6 +227,30 @@ def test_parts_are_counted_without_decoding(part):
 def test_a_node_does_not_decode_a_value_to_check_it():
     """Decoding can take seconds. This extension is unknown, which only decoding would show."""
     assert is_value(b"\xd4\x63\x00")
+
+
+def test_other_processes_hear_of_only_a_few_locks_of_transactions(node, token):
+    """Every update lists them, so a token could otherwise make each one megabytes long."""
+    names = [lock_of(f"own/{n}") for n in range(2 * TRANSACT_LOCKS_MAX)]
+    names.insert(0, f"{TRANSACT_LOCK} 'own/{'x' * 900}'")
+    with connect(node, node.create_token("all", write=""), copy=False) as d, holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        requests = [cmd.Acquire(name, n, 1, False, 0, True, "", "") for n, name in enumerate(names, 1)]
+        holder.write(cmd.OpenLease(1, 600_000), *requests)
+        d["own/a"] = 1
+        assert len(copy_of(d).lock_names) == TRANSACT_LOCKS_MAX and names[0] not in copy_of(d).lock_names
+
+
+def test_revert_is_refused_whole(node, token, tmp_path):
+    """Like `clear`, it needs all of the dict or sub-dict. Keys that the token can't see would seem to be missing."""
+    node["other/a"] = 1
+    past = Archive(node.backup(tmp_path / "backup").path).at()
+    with connect(node, token) as d:
+        d["own/new"] = 1
+        for view, dry_run in ((d, False), (d, True), (d.sub("flags/"), False)):
+            with pytest.raises(AccessDenied, match="all keys"):
+                view.revert(past, dry_run=dry_run)
+        assert d.sub("flags/").revert(past, dry_run=True) == (0, 0, 0) and d.sub("own/").revert(past).deleted == 1
 
 
 def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypatch):

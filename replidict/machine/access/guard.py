@@ -44,15 +44,20 @@ more, the oldest results are dropped."""
 LEASES_MAX = REQUESTS_MAX = SERIES_MAX = 10_000
 """How many leases a token may have, how many requests for locks and jobs, and how many queues and streams."""
 
+LONG_REQUESTS_MAX, SHORT_REQUEST_BYTES = 1000, 500
+"""Once a token has this many requests, the name, holder and info of a further one may have only this many bytes."""
+
 COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
 
 BATCH_WORK = 10_000
-"""How much `work_of` the writes of one batch may have, and so how many keys one write or query may name. No entry of the
-log may hold up the nodes for long."""
+"""How much `work_of` the writes of one batch may have. No entry of the log may hold up the nodes for long."""
+
+KEYS_MAX = 100_000
+"""How many keys one write or query may name, as `count_keys` counts them. Such a write fills a batch."""
 
 TOO_MANY_KEYS = (
-    f"with a token, one call or transaction may name at most {BATCH_WORK:,} keys, or fewer if they are long and not "
+    f"with a token, one call or transaction may name at most {KEYS_MAX:,} keys, or fewer if they are long and not "
     "str: use fewer at a time"
 )
 
@@ -81,16 +86,15 @@ def work_of(operation: Part) -> int:
         return work_of(operation.operation)
     if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
         return 1 + len(operation.leases) // 4
-    least = _WORK.get(type(operation), 1)
-    if not isinstance(operation, cmd.Transact):
-        return max(least, work_of_keys(operation.named_keys()))
-    written = [key for write in operation.writes for key in write.named_keys() or [b""]]
-    return max(least, work_of_keys(written), work_of_keys([key for key, _ in operation.checks]))
+    keys = count_keys(operation.named_keys())
+    if isinstance(operation, cmd.Transact):
+        keys += sum(isinstance(write, cmd.Enqueue | cmd.ImportJob) for write in operation.writes)
+    return max(_WORK.get(type(operation), 1), -(-keys * BATCH_WORK // KEYS_MAX))
 
 
-def work_of_keys(keys: Collection[bytes]) -> int:
-    """Like `work_of`, for encoded keys. A key that is not a str is taken apart in Python, so its length counts too."""
-    return len(keys) + sum(len(key) // 32 for key in keys if len(key) >= 32 and key[0] not in _STR_HEADS)
+def count_keys(keys: Collection[bytes]) -> int:
+    """Count encoded keys. A long key that is not a str counts as several, because Python code has to take it apart."""
+    return len(keys) + sum(len(key) // 4 for key in keys if len(key) > 32 and key[0] not in _STR_HEADS)
 
 
 _STR_HEADS = frozenset([*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB])
@@ -195,8 +199,11 @@ class TokenGuard:
             if part.lease not in leases.open and len(leases.of_token.get(self.token.id, ())) >= LEASES_MAX:
                 raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
         elif isinstance(part, cmd.Acquire | cmd.TakeJob):
-            if self._requests + self._new_requests >= REQUESTS_MAX:
+            if (requests := self._requests + self._new_requests) >= REQUESTS_MAX:
                 raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
+            text = part.name + part.holder + part.info if isinstance(part, cmd.Acquire) else ""
+            if requests >= LONG_REQUESTS_MAX and len(text.encode()) > SHORT_REQUEST_BYTES:
+                raise self._denied(f"holds or awaits {requests:,} locks and jobs, so use a shorter name and info")
             self._new_requests += 1
         elif isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
             self._sum_bytes += self._bytes_of_sums(part)
@@ -225,7 +232,9 @@ class TokenGuard:
         """How many requests the token had before this batch made its first. While the whole dict has few, their number
         is used instead."""
         locks, queues = self._coordination.locks, self._coordination.queues
-        if (total := locks.holders + locks.waiters + len(queues.held) + len(queues.waiting)) < REQUESTS_MAX // 10:
+        if (total := locks.holders + locks.waiters + len(queues.held) + len(queues.waiting)) < min(
+            REQUESTS_MAX, LONG_REQUESTS_MAX
+        ) // 10:
             return total
         leases = self._coordination.leases.of_token.get(self.token.id, ())
         return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in leases)
