@@ -113,7 +113,7 @@ def test_every_error_is_explained() -> None:
     page = (ROOT / "docs" / "errors.md").read_text()
     errors = [name for name in replidict.__all__ if isinstance(getattr(replidict, name), type)]
     errors = [name for name in errors if issubclass(getattr(replidict, name), Exception)]
-    assert len(errors) == 16
+    assert len(errors) == 18
     assert [name for name in errors if f"`{name}`" not in page] == []
 
 
@@ -121,8 +121,8 @@ def test_every_option_is_listed() -> None:
     """docs/options.md lists every option with its default."""
 
     def formatted(value: object) -> str:
-        if isinstance(value, str | bool):
-            return f"`{value}`" if isinstance(value, bool) else f'`"{value}"`'
+        if isinstance(value, str | bool | None):
+            return f'`"{value}"`' if isinstance(value, str) else f"`{value}`"
         if isinstance(value, int):
             unit, factor = ("MiB", 1 << 20) if value >= 1 << 20 else ("KiB", 1 << 10)
             return f"{value:,}" if value % factor else f"{value // factor} {unit}"
