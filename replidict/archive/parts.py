@@ -4,13 +4,14 @@ Rules:
 
 1. A part is named by its number, the cluster's random identity, and its id. `restore` and `recover` keep the identity,
    and renew the id. A cluster that is founded again at the same addresses may have the same id, but not the identity.
-2. The archive belongs to the identity of its first part. Parts with another one can only come from two clusters that
-   began to upload at the same moment, and are ignored.
+2. Readers get the latest part, unless it has a *rival*: a part that was still written when the latest had begun. Then
+   two clusters have used the archive at once, such as a running one and a trial copy, and only a person can choose.
 3. A folder counts only once it has a complete file.
 """
 
 from __future__ import annotations
 
+import datetime as dt
 import re
 from typing import NamedTuple
 
@@ -41,17 +42,50 @@ class PartContent(NamedTuple):
     names: list[str]
     files: Files
 
+    @property
+    def began(self) -> int:
+        """The time of its first snapshot, or 0."""
+        return self.files.snapshots[0].time if self.files.snapshots else 0
+
+    @property
+    def written(self) -> int:
+        """The latest time among its files, or 0."""
+        return max([0, *(file.time for file in self.files.snapshots), *(file.time for file in self.files.segments)])
+
 
 def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
     """Return the parts of an archive, oldest first. Raises `OSError`."""
     matches = filter(None, map(_NAME.fullmatch, archive.folders()))
     found: dict[Part, PartContent] = {}
     for part in sorted(Part(int(match[1]), match[2], match[3]) for match in matches):
-        if part.identity == next(iter(found), part).identity:
-            names = archive.sub(part.name).names()
-            if any(files := listing(names)):
-                found[part] = PartContent(names, files)
+        names = archive.sub(part.name).names()
+        if any(files := listing(names)):
+            found[part] = PartContent(names, files)
     return found
+
+
+def rivals(parts: dict[Part, PartContent]) -> list[Part]:
+    """Return the latest part and its rivals, or nothing if it has none (rule 2)."""
+    if not parts:
+        return []
+    *earlier, latest = parts
+    found = [part for part in earlier if part.number == latest.number or outlives(parts[part].written, parts[latest])]
+    return [*found, latest] if found else []
+
+
+def outlives(seconds: float, latest: PartContent) -> bool:
+    """Whether a file with this time makes its part a rival. The time of a segment is rounded up."""
+    return seconds >= latest.began + 2
+
+
+def describe_rivals(archive: ArchivePlace, parts: dict[Part, PartContent]) -> str:
+    """Return what to do about the `rivals` among these parts."""
+    times = {part: dt.datetime.fromtimestamp(parts[part].written, dt.UTC) for part in rivals(parts)}
+    listed = ", ".join(f"{archive.sub(part.name)} (last written at {time})" for part, time in times.items())
+    return (
+        "several clusters have uploaded to this archive at the same time, such as a running one and a trial copy: "
+        f"{listed}. To read or restore one, give its folder. To settle it, stop the others and move their folders away"
+    )
 
 
 def restore_advice(archive: ArchivePlace) -> str:

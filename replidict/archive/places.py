@@ -33,6 +33,9 @@ class ArchivePlace(Protocol):
     def local(self, name: str) -> AbstractContextManager[Path]:
         """Return a context manager that provides a file on this machine's file system, for reading."""
 
+    def written_at(self, name: str) -> float | None:
+        """Return when a file was written, by the clock of the storage, or None if that can't tell."""
+
     def write(self, name: str, content: bytes | Path) -> None:
         """Durably store these bytes, or a copy of this file. The name appears only once the file is complete."""
 
@@ -79,6 +82,10 @@ class Folder(ArchivePlace):
     @override
     def local(self, name: str) -> AbstractContextManager[Path]:
         return nullcontext(self.path / name)
+
+    @override
+    def written_at(self, name: str) -> float:
+        return (self.path / name).stat().st_mtime
 
     @override
     def write(self, name: str, content: bytes | Path) -> None:

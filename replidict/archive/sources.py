@@ -22,7 +22,7 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.archive.parts import parts_of
+from replidict.archive.parts import describe_rivals, parts_of, rivals
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.errors import StorageError
@@ -76,6 +76,8 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
     """Read the latest part of an archive that members upload to. `place` may also be one of its parts."""
     if not (parts := parts_of(place)):
         return Contents(place)
+    if rivals(parts):
+        raise StorageError(f"{place}: {describe_rivals(place, parts)}")
     *earlier, latest = parts
     source = Contents(place.sub(latest.name), parts[latest].files)
     source.earlier = [place.sub(part.name) for part in earlier]

@@ -9,7 +9,10 @@ Rules:
    the term of the file's last entry (see `machine.term_ids`). If the cluster's log differs there, it begins a new part.
 4. A snapshot is uploaded if the log doesn't lead to the present, or has grown long, or the last snapshot is old.
 5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
-6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it.
+6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's
+   clock may be wrong, so the storage's own clock must agree: it has seen that much time pass until the latest upload.
+7. A cluster that outlives the beginning of a later part writes a file even if it is idle, so that readers don't take
+   that part for its successor (see `parts`).
 """
 
 from __future__ import annotations
@@ -17,13 +20,22 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from replidict.archive.files import Files, SegmentFile, encode_segment, listing, snapshot_name
-from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of, restore_advice
+from replidict.archive.parts import (
+    ID_LENGTH,
+    Part,
+    PartContent,
+    describe_rivals,
+    outlives,
+    parts_of,
+    restore_advice,
+    rivals,
+)
 from replidict.archive.places import UNFINISHED, ArchivePlace
 from replidict.errors import ClosedError, ReplidictError, StorageError
 from replidict.options import MiB, Options
@@ -102,7 +114,9 @@ class Uploader:
         self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
         self._snapshot_not_before = -inf  # for one that is merely due
         self._rests_until = -inf  # for any, after one was made in vain
-        self._later_part: Part | None = None
+        self._rivals: list[Part] = []
+        self._is_eclipsed = False  # whether readers would get a later part
+        self._request_times = (inf, 0.0)  # when the present request began, and how long it may take
         self._is_stopped = False
         self.gap = 0
         """The last entry of the latest gap in the part's log, or 0."""
@@ -110,8 +124,6 @@ class Uploader:
         """The entries after this index may still be uploaded."""
         self.tidy_at = -inf
         """When `tidy` should be called, by `clock`."""
-        self.overdue_at = inf
-        """When the present request to the archive counts as hanging, by `clock`."""
 
     def __str__(self) -> str:
         return str(self._archive)
@@ -128,18 +140,23 @@ class Uploader:
         """Make no further request. Any thread may call this."""
         self._is_stopped = True
 
+    def is_overdue(self, times: int = 1) -> bool:
+        """Whether the present request has taken this many times as long as it may. Any thread may call this."""
+        began, seconds = self._request_times
+        return clock() >= began + times * seconds
+
     @contextmanager
     def _request(self, size: int = 0) -> Iterator[None]:
         if self._is_stopped:
             raise ClosedError("this node has stopped")
-        self.overdue_at = clock() + PATIENCE + size / SLOWEST
+        self._request_times = clock(), PATIENCE + size / SLOWEST
         try:
             yield
         except BaseException:
             self.forget()
             raise
         finally:
-            self.overdue_at = inf
+            self._request_times = inf, 0.0
 
     def _every(self, seconds: float) -> float:
         return min(seconds, self._options.archive_retain / 4)
@@ -154,18 +171,16 @@ class Uploader:
         facts = self._origin.facts()
         identity, cluster_id = facts.identity[:ID_LENGTH], facts.cluster_id[:ID_LENGTH]
         own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
-        if own is None and parts and not self._descends_from(*next(iter(parts.items()))):
+        if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
             raise StorageError(
                 f"it has the data of another cluster, and is left as it is. {restore_advice(self._archive)}"
             )
         if own is None or not self._continues(parts[own].files):
             own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
-        elif own != (latest := max(parts)) != self._later_part:
-            self._later_part = latest
-            logger.error(
-                "%s: a restored cluster has uploaded to this archive, and readers get its part %s. If that was only a "
-                "trial, delete that folder. This cluster's part is %s", self, latest.name, own.name,
-            )  # fmt: skip
+        if self._rivals != (found := rivals(parts)) and found:
+            logger.error("%s: %s. This cluster's part is %s", self, describe_rivals(self._archive, parts), own.name)
+        self._rivals, latest = found, max([*parts, own])
+        self._is_eclipsed = own != latest and own not in found and outlives(self._now(), parts[latest])
         names, self._files = parts.get(own, PartContent([], Files([], [])))
         self._end = _end_of(self._files)
         base = self._files.snapshots[-1].index if self._files.snapshots else 0
@@ -188,9 +203,8 @@ class Uploader:
         end = _end_of(files)
         if end > self._origin.facts().applied:
             self._origin.catch_up()
-        names = [file.name for file in files.segments if file.last == end]
-        names += [file.name for file in files.snapshots if file.index == end]
-        if end <= self._origin.facts().applied and len({self._tag(end), *map(_tag_of, names)} - {UNKNOWN_TERM}) <= 1:
+        tags = {self._tag(end), *map(_tag_of, _names_at(files, end))} - {UNKNOWN_TERM}
+        if end <= self._origin.facts().applied and len(tags) <= 1:
             return True
         logger.warning(
             "%s has writes that this cluster lacks, probably because its directories were replaced with older copies. "
@@ -292,7 +306,8 @@ class Uploader:
         index = snapshots[-1].index if snapshots else 0
         since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
         length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
-        is_due = self._now() >= since + 1 + self._every(SNAPSHOT_EVERY)  # names have whole seconds
+        # Names have whole seconds, and one may be from a clock that was ahead.
+        is_due = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
         is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
         if is_due and index < self._end and clock() >= self._snapshot_not_before:
             self._snapshot_not_before = clock() + self._every(TIDY_EVERY)
@@ -308,24 +323,50 @@ class Uploader:
     def tidy(self) -> None:
         """Replace what has disappeared from the part, and delete what it no longer needs. After half an
         `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
-        interval = self._options.archive_interval
         self.tidy_at = clock() + max(self._every(TIDY_EVERY), 1.0)
         before, names = self._end, self._survey()
-        if not self._end or self._end < before or not self._is_whole:
-            self.upload(self._origin.facts().applied, in_a_hurry=True)
-        self._fill_gaps()
-        part, now = self._part, self._now()
+        part = self._part
         assert part is not None
+        try:
+            if not self._end or self._end < before or not self._is_whole:
+                self.upload(self._origin.facts().applied, in_a_hurry=True)
+            self._fill_gaps()
+            if self._is_eclipsed:
+                with suppress(ReplidictError):  # a member that has come back alone is no cluster
+                    self._origin.catch_up()
+                    self._upload_snapshot()
+                    self.tidy_at = clock()
+        finally:
+            self._prune(part, names)  # the archive may have failed because it is full
+
+    def _prune(self, part: ArchivePlace, names: list[str]) -> None:
         needless = [name for name in names if name.endswith(UNFINISHED)]
-        needless += _expired(self._files, now - self._options.archive_retain)
-        needless += _merged(self._files, now - self._every(READERS_GRACE))
-        deadline = clock() + max(interval / 2, 1.0)
+        needless += _expired(self._files, self._oldest_needed(part))
+        needless += _merged(self._files, self._now() - self._every(READERS_GRACE))
+        deadline = clock() + max(self._options.archive_interval / 2, 1.0)
         for name in dict.fromkeys(needless):
             with self._request():
                 part.remove(name)
             if clock() >= deadline:
                 self.tidy_at = clock()
                 break
+
+    def _oldest_needed(self, part: ArchivePlace) -> int:
+        """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
+        retain, snapshots = self._options.archive_retain, self._files.snapshots
+        old = [
+            file for file in snapshots if file.time + 1 <= self._now() - retain and _expired(self._files, file.index)
+        ]
+        if not old:
+            return 0
+        with self._request():
+            latest = part.written_at(_names_at(self._files, _end_of(self._files))[-1])
+        for file in reversed(old):
+            with self._request():
+                written = part.written_at(file.name)
+            if latest is None or written is None or written <= latest - retain:
+                return file.index
+        return 0
 
 
 def _tag_of(name: str) -> str:
@@ -334,6 +375,12 @@ def _tag_of(name: str) -> str:
 
 def _end_of(files: Files) -> int:
     return max([0, *(file.index for file in files.snapshots), *(file.last for file in files.segments)])
+
+
+def _names_at(files: Files, index: int) -> list[str]:
+    """Return the files that end at this index."""
+    names = [file.name for file in files.segments if file.last == index]
+    return names + [file.name for file in files.snapshots if file.index == index]
 
 
 def _gaps(files: Files) -> list[tuple[int, int]]:
@@ -349,9 +396,8 @@ def _gaps(files: Files) -> list[tuple[int, int]]:
     return gaps
 
 
-def _expired(files: Files, before: float) -> list[str]:
-    """Return the files that no state since the time `before` needs, oldest first (rule 6)."""
-    base = max((file.index for file in files.snapshots if file.time + 1 <= before), default=0)
+def _expired(files: Files, base: int) -> list[str]:
+    """Return the files that no state from the snapshot with the index `base` on needs, oldest first."""
     found = [(file.index + 0.5, file.name) for file in files.snapshots if file.index < base]
     return [
         name for _, name in sorted(found + [(file.last, file.name) for file in files.segments if file.last <= base])

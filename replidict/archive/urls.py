@@ -14,6 +14,7 @@ import os
 import re
 import secrets
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -112,6 +113,10 @@ class _FileSystem:
                 files, root = fsspec.url_to_fs(self._url, **options)
                 self._opened = files, root.rstrip("/")
             yield self._opened
+            if self.protocol in S3 and not threading.main_thread().is_alive():
+                # s3fs closes its connections at exit, but before the last upload, which opens them again.
+                files = self._opened[0]
+                files.close_session(files.loop, files.s3)
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             kind, text = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError, describe_error(error)
@@ -183,6 +188,12 @@ class RemoteFolder(ArchivePlace):
             with self._system.opened() as (files, root):
                 files.get_file(f"{root}{self._folder}/{name}", str(copy))
             yield copy
+
+    @override
+    def written_at(self, name: str) -> float | None:
+        with self._system.opened() as (files, root), suppress(NotImplementedError):
+            return float(files.modified(f"{root}{self._folder}/{name}").timestamp())
+        return None
 
     @override
     def write(self, name: str, content: bytes | Path) -> None:

@@ -12,6 +12,7 @@ Rules:
 4. A new member may lack the entries that the archive needs next. It then uploads a snapshot, and announces the gap.
    The other members fill the gap from their local history, one after the other.
 5. Only a worker thread touches the archive. Nothing waits for it, except `finish`, and that only for a few seconds.
+6. If a request hangs, its worker is left behind, and a new one connects afresh. A late answer does no harm.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ TICK = 0.02, 1.0  # the shortest and the longest time between two looks at the n
 RETRY_AFTER = 1.0  # the shortest pause after a failure, in seconds
 LATE_AFTER = 3.0  # a lag of two intervals and this many seconds is logged
 PENDING_MAX = 1000  # during a long outage, further changes are noted together with the last one
+GIVE_UP_AFTER = 4  # how many times as long as it may a request takes before it is given up; this doubles each time
 FINISH_WITHIN = 5.0  # how long `close` waits for the last upload, in seconds
 
 INCIDENTAL_ROWS = ("clock", "lease:", "lock:", "waiting:", "session", "size_limit", "term_ids")
@@ -71,19 +73,18 @@ class _View(NamedTuple):
 class Archiving(HelperThread):
     """The thread that has a member upload when it is its turn."""
 
-    def __init__(self, node: RaftNode, history: LocalHistory, uploader: Uploader) -> None:
+    def __init__(self, node: RaftNode, history: LocalHistory, new_uploader: Callable[[], Uploader]) -> None:
         """Call this before the node's thread starts."""
         super().__init__(self._repeat, "archive")
-        self._node, self._history, self._uploader = node, history, uploader
+        self._node, self._history, self._new_uploader = node, history, new_uploader
         options = node.engine.state.options
         self._interval = options.archive_interval
         self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
         self._quiet = 3 * TICK[1] + 4 * options.election_timeout  # how long an announcement counts (rule 2)
         self._log_throttle = LogThrottle(node.engine.address)
         self._wakes: SimpleQueue[None] = SimpleQueue()
-        self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
-        self._worker = OwnThread(self._work, f"{OWN_THREADS}upload")
-        self._job: Call[None] | None = None
+        self._new_worker()
+        self._give_up_after = GIVE_UP_AFTER
         self._upload_at, self._fill_at, self._lag_logged_at = -inf, inf, -inf
         self._problem: str | None = None  # why the last job has failed
         self._archived = self._gap = self._needs_log_after = 0  # as in `Archived`
@@ -96,6 +97,12 @@ class Archiving(HelperThread):
         history.keep_after("archive", 0)
         node.observers += (self,)
         node.archive_lag = self.lag
+
+    def _new_worker(self) -> None:
+        self._uploader = self._new_uploader()
+        self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
+        self._worker = OwnThread(partial(_work, self._jobs), f"{OWN_THREADS}upload")
+        self._job: Call[None] | None = None
 
     # -- in any thread ------------------------------------------------------------------------------------------------
 
@@ -186,6 +193,7 @@ class Archiving(HelperThread):
                 with suppress(Empty):
                     self._wakes.get(timeout=self._tick)
         finally:
+            self._uploader.stop()  # `stop` may have seen the one before
             self._jobs.put(None)
             if self._finished is not None:
                 self._finished.set()
@@ -194,7 +202,9 @@ class Archiving(HelperThread):
     def _step(self) -> None:
         finished = self._finished  # read this first, so that the view includes all writes before `finish`
         has_failed = self._job is not None and self._job.done() and not self._end_job(self._job)
-        works = self._problem is None and (self._job is None or clock() < self._uploader.overdue_at)
+        if finished is None and self._uploader.is_overdue(self._give_up_after):
+            self._give_up()
+        works = self._problem is None and not self._uploader.is_overdue()
         view = self._node.call_and_wait(partial(self._look, works))
         self._history.keep_after("archive", self._needs_log_after)
         self._log_lag(view)
@@ -209,6 +219,15 @@ class Archiving(HelperThread):
             self._job = Call(job, partial(self._wakes.put, None))
             self._jobs.put(self._job)
 
+    def _give_up(self) -> None:
+        """Rule 6."""
+        self._uploader.stop()
+        self._jobs.put(None)
+        self._new_worker()
+        self._worker.start()
+        self._give_up_after *= 2
+        self._note_problem("a request got no answer")
+
     def _next_job(self, view: _View) -> Callable[[], None] | None:
         now, uploader = clock(), self._uploader
         if not view.may_upload:
@@ -216,7 +235,7 @@ class Archiving(HelperThread):
         elif self._pending:
             if now >= self._upload_at:
                 self._upload_at = now + self._interval - self._tick
-                return partial(self._upload, view.applied)
+                return partial(self._upload, uploader, view.applied)
             if self._problem is not None:
                 return None
         if view.may_upload and now >= uploader.tidy_at:
@@ -225,7 +244,7 @@ class Archiving(HelperThread):
             self._fill_at = inf
         elif now >= (due := min(self._fill_at, now + view.rank * TICK[1])):
             self._fill_at = now + max(self._interval, RETRY_AFTER)
-            return partial(self._fill, self._gap)
+            return partial(self._fill, uploader, self._gap)
         else:
             self._fill_at = due
         return None
@@ -236,14 +255,17 @@ class Archiving(HelperThread):
         if error is None:
             if self._problem is not None:
                 logger.info("%s: the archive %s works again", self._node.engine.address, self._uploader)
-            self._problem = None
+            self._problem, self._give_up_after = None, GIVE_UP_AFTER
             return True
-        self._problem = str(error) if isinstance(error, ReplidictError | OSError) else repr(error)
+        self._note_problem(str(error) if isinstance(error, ReplidictError | OSError) else repr(error))
+        return False
+
+    def _note_problem(self, problem: str) -> None:
+        self._problem = problem
         self._upload_at = max(self._upload_at, clock() + RETRY_AFTER)
         if not self._stopping.is_set:
             text = f"could not update the archive {self._uploader}, and will try again. Writes go on: {self._problem}"
             self._log_throttle.log("the archive", clock(), text, logging.ERROR)
-        return False
 
     def _log_lag(self, view: _View) -> None:
         now, lag = clock(), self.lag()
@@ -261,14 +283,20 @@ class Archiving(HelperThread):
 
     # -- in the worker ------------------------------------------------------------------------------------------------
 
-    def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            job.run()
+    def _upload(self, uploader: Uploader, index: int) -> None:
+        try:
+            uploader.upload(index, in_a_hurry=self._finished is not None)
+            self._uploaded = max(self._uploaded, index)
+        finally:
+            # If the archive is slow or full, there is always another upload to make, and it must still be pruned.
+            if self._finished is None and clock() >= uploader.tidy_at:
+                uploader.tidy()
 
-    def _upload(self, index: int) -> None:
-        self._uploader.upload(index, in_a_hurry=self._finished is not None)
-        self._uploaded = index
-
-    def _fill(self, gap: int) -> None:
-        self._uploader.fill()
+    def _fill(self, uploader: Uploader, gap: int) -> None:
+        uploader.fill()
         self._gap_tried = gap
+
+
+def _work(jobs: SimpleQueue[Call[None] | None]) -> None:
+    while (job := jobs.get()) is not None:
+        job.run()

@@ -15,6 +15,7 @@ from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 
 FRESH_FOR = 2.0  # how long a look at the archive counts, in seconds
+PATIENCE = 30.0  # after how many seconds a look is begun again; this doubles while they hang
 POLL_INTERVAL = 0.1
 
 
@@ -24,6 +25,7 @@ class FoundingGuard:
     def __init__(self, archive: ArchivePlace) -> None:
         self._archive = archive
         self._look: CallInThread[str | None] | None = None
+        self._began, self._patience = -inf, PATIENCE
         self._objection, self._until = self._unreadable("it has not answered yet"), -inf
 
     def _unreadable(self, why: object) -> str | None:
@@ -54,10 +56,13 @@ class FoundingGuard:
 
     def waiting_for(self) -> str | None:
         """Return what a founding has to wait for, or None if the archive was empty a moment ago. This never blocks."""
+        if self._look is not None and clock() >= self._began + self._patience:  # it hangs, or its answer is old
+            self._patience *= 1 if self._look.done() else 2
+            self._look = None
         if self._look is not None and self._look.done():
             look, self._look = self._look, None
             self._objection, self._until = look.result(), clock() + FRESH_FOR
         if self._look is None and clock() >= self._until:
             self._objection = self._objection or self._unreadable("it has not answered yet")
-            self._look = self._begin()
+            self._look, self._began = self._begin(), clock()
         return self._objection and f"a cluster to join. It founds none, because {self._objection}"

@@ -198,11 +198,9 @@ class NodeRunner(ThreadRunner):
             self._helpers.append(self._automatic)
             self._archiving = guard = None
             if settings.archive is not None:
-                origin = NodeOrigin(self.node, self.history, self.backups, self.path)
-                archive = place_at(settings.archive)
-                self._archiving = Archiving(self.node, self.history, Uploader(archive, origin, options))
+                self._archiving = Archiving(self.node, self.history, partial(self._new_uploader, settings.archive))
                 self._helpers.append(self._archiving)
-                guard = FoundingGuard(archive)
+                guard = FoundingGuard(place_at(settings.archive))
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if (listed := settings.discover) is not None:
@@ -344,6 +342,10 @@ class NodeRunner(ThreadRunner):
         super()._revoke(seconds)
         if self._attached is not None:
             self._attached.await_ended_leases(seconds)
+
+    def _new_uploader(self, archive: str) -> Uploader:
+        origin = NodeOrigin(self.node, self.history, self.backups, self.path)
+        return Uploader(place_at(archive), origin, self.node.engine.state.options)
 
     @override
     def _hand_over(self) -> None:

@@ -6,12 +6,13 @@ from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from replidict import Options, ReplidictError, StorageError
-from replidict.archive import upload
+from replidict.archive import sources, upload
 from replidict.archive.files import read_segment
 from replidict.archive.parts import parts_of
 from replidict.archive.stamps import Stamp, stamped
@@ -22,14 +23,14 @@ HOUR = 3600
 
 
 class Memory:
-    """An archive that counts its requests, and can fail the one with a given number."""
+    """An archive that counts its requests, and can fail the one with a given number. It has no clock by default."""
 
     def __init__(self, shared=None, prefix=""):
-        self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None)
+        self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None, times={}, now=None)
         self.files, self.requests, self._prefix = self.shared.files, self.shared.requests, prefix
 
     def __str__(self):
-        return "memory"
+        return f"memory/{self._prefix}".rstrip("/")
 
     def _request(self, kind):
         self.requests[kind] += 1
@@ -46,8 +47,12 @@ class Memory:
     def read(self, name):
         return self.files[self._prefix + name]
 
+    def written_at(self, name):
+        return self.shared.times[self._prefix + name]
+
     def write(self, name, content):
         self._request("write")
+        self.shared.times[self._prefix + name] = self.shared.now and self.shared.now()
         self.files[self._prefix + name] = content
         self._request("answer")
 
@@ -203,6 +208,18 @@ def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
     assert (restorable(archive, node), len(archive.files), archive.requests["write"]) == ([2, 3, 4], 3, writes)
 
 
+@pytest.mark.parametrize("wrong_by", [-100 * HOUR, 100 * HOUR])
+def test_a_wrong_clock_neither_shortens_the_archive_nor_lets_it_grow(archive, node, wrong_by):
+    """For one upload, the member that uploads has a clock that is off by days."""
+    archive.shared.now = lambda: node.time
+    options = Options(archive_retain=8 * HOUR)
+    for hour in range(1, 31):
+        uploader = Uploader(archive, node, options, lambda off=wrong_by * (hour == 10): node.time + off)
+        uploader.upload(node.write(seconds=HOUR))
+        uploader.tidy()
+        assert min(hour, 8) <= len(restorable(archive, node)) <= 13, hour
+
+
 def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monkeypatch, caplog):
     monkeypatch.setattr(upload, "LONG_LOG_BYTES", 10 * upload.ENTRY_BYTES)
     node.has_room = False
@@ -240,8 +257,8 @@ def test_files_that_disappear_are_replaced(archive, node, lost):
     assert restorable(archive, node)[-1] == 3
 
 
-def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archive, node, caplog):
-    """A restored cluster gets a part of its own. The old one keeps to its part, and says that it is not the latest."""
+def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archive, node):
+    """A restored cluster gets a part of its own. The old one keeps to its part."""
     node.uploader(archive).upload(node.write(2))
     before = dict(archive.files)
     stranger = Node("b" * 32, node.cluster_id)
@@ -256,9 +273,60 @@ def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archi
         uploader.tidy()
     assert before.items() < archive.files.items() and restorable(archive, restored) == [3]
     node.uploader(archive).upload(node.write(5))
-    assert restorable(archive, restored) == [3] and "readers get its part 0002-" in caplog.text
+    assert restorable(archive, restored) == [3]
     with pytest.raises(StorageError, match="another cluster"):
         node.uploader(elsewhere).upload(1)
+
+
+def read_part(archive, monkeypatch):
+    """Return the number of the part that readers get."""
+    monkeypatch.setattr(sources, "place_at", lambda location: archive)
+    return int(sources.open_source("memory").name.removeprefix("memory/")[:4])
+
+
+@pytest.mark.parametrize("old_cluster", ["writes", "is idle", "has no quorum"])
+def test_readers_do_not_take_a_trial_copy_for_the_successor(archive, node, monkeypatch, caplog, old_cluster):
+    """They name both parts instead, until one of them is restored."""
+    running = node.uploader(archive)
+    running.upload(node.write(2))
+    trial = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    trial.uploader(archive).upload(trial.write(seconds=0))
+    assert read_part(archive, monkeypatch) == 2
+    if old_cluster == "writes":
+        running.upload(node.write())
+    elif old_cluster == "has no quorum":
+        node.catch_up = Mock(side_effect=ReplidictError("there is no leader"))
+        running.tidy()
+        assert read_part(archive, monkeypatch) == 2
+        return
+    else:
+        running.tidy()
+    with pytest.raises(StorageError, match=r"at the same time.*memory/0001-.*memory/0002-"):
+        read_part(archive, monkeypatch)
+    running.tidy()
+    assert "This cluster's part is 0001-" in caplog.text
+    restored = Node(node.identity, "3" * 32, node.log, revision=2 * 10**15)
+    restored.time = node.time
+    restored.uploader(archive).upload(restored.write())
+    assert read_part(archive, monkeypatch) == 3
+
+
+def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
+    node.uploader(archive).upload(node.write(2))
+    mounted, stranger = dict(archive.files), Node("0" * 32)
+    archive.files.clear()
+    uploader = stranger.uploader(archive)
+    uploader.upload(stranger.write())
+    archive.files.clear()
+    archive.files.update(mounted)
+    uploader.upload(stranger.write())
+    uploader.tidy()
+    with pytest.raises(StorageError, match=r"memory/0001-0000.*memory/0001-aaaa"):
+        read_part(archive, monkeypatch)
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.time = node.time + 60
+    restored.uploader(archive).upload(restored.write())
+    assert read_part(archive, monkeypatch) == 2
 
 
 @pytest.mark.parametrize("written_since", [1, 9])

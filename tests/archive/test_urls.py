@@ -54,6 +54,7 @@ def test_every_kind_of_place_keeps_files(tmp_path, form):
     assert (sorted(reader.names()), reader.folders()) == (["part/a", "part/b"], ["part"])
     with reader.sub("part").local("b") as path:
         assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
+    assert reader.written_at("part/a") <= reader.written_at("part/b")
     for _ in range(2):
         writer.remove("part/a")
     assert reader.sub("part").names() == ["b"]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -18,11 +20,19 @@ from tests.support.serving import Serve, all_closed, code, run, status
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
+LEFT_OPEN = """
+import sys, time, replidict
+d = replidict.ReplicatedDict(sys.argv[1], archive=sys.argv[2])
+while d.status().archive_lag:
+    time.sleep(0.01)
+d["last"] = 1
+"""
+
 
 @pytest.mark.parametrize(("kind", "machines"), [("folder", 3), ("s3", 2)])
 def test_all_machines_are_lost(tmp_path, kind, machines):
     """The restored dict has all writes up to some point, including every one that was older than the lag. The keys in
-    the URL appear nowhere."""
+    the URL appear nowhere. A program that leaves the restored dict open exits without an error from the driver."""
     with ExitStack() as ends:
         archive, settings = str(tmp_path / "archive"), {}
         if kind == "s3":
@@ -72,3 +82,8 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         with ReplicatedDict(tmp_path / "restored") as restored:
             assert list(restored) == list(range(len(restored))) and safe <= len(restored) <= len(acknowledged) + 1
         assert "my-secret" not in "".join([done.stdout, done.stderr, *(node.log for node in nodes)])
+
+        if kind == "s3":
+            command = [sys.executable, "-c", LEFT_OPEN, str(tmp_path / "restored"), archive]
+            done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120)
+            assert done.returncode == 0 and "Unclosed client session" not in done.stderr, done.stderr

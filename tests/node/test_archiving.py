@@ -5,18 +5,22 @@ from __future__ import annotations
 import errno
 import shutil
 import sys
+import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
 
 from replidict import Archive, HistoryLost, LeaseLost, Options, ReplicatedDict, StorageError
+from replidict.archive import upload
 from replidict.contrib.prometheus import Collector
 from replidict.node import archiving
-from replidict.server import node_runner
+from replidict.runtime.threads import clock
+from replidict.server import founding_guard, node_runner
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import cluster, credentials, free_addresses, leader_of, node_of, open_member, wait_until
 from tests.support.command import out
@@ -39,6 +43,19 @@ def weather(monkeypatch):
     monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
     yield weather
     weather.answers.set()
+
+
+@pytest.fixture
+def weathers(monkeypatch):
+    """What happens to the requests of each node's uploader, in the order in which the nodes were opened."""
+    weathers = []
+
+    def uploader(place, *arguments):
+        weathers.append(Weather())
+        return upload.Uploader(FragileFolder(place.path, weathers[-1]), *arguments)
+
+    monkeypatch.setattr(node_runner, "Uploader", uploader)
+    return weathers
 
 
 def uploaded(*nodes):
@@ -121,6 +138,55 @@ def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatc
         assert has_every_revision(archive, 20) and nodes[0].status().term == term
 
 
+@contextmanager
+def requests_lost(weather):
+    """Requests in this block hang until its end. Yields a function that waits for one, and has later ones answered."""
+    lost, hangs = threading.Event(), threading.Event()
+    weather.answers = SimpleNamespace(wait=lambda: hangs.set() or lost.wait(), set=lost.set)
+
+    def recover():
+        wait_until(hangs.is_set, "a request hangs")
+        weather.answers = threading.Event()
+        weather.answers.set()
+
+    try:
+        yield recover
+    finally:
+        lost.set()
+
+
+def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, monkeypatch, caplog):
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d, requests_lost(weather) as recover:
+        count(d, 3)
+        recover()
+        monkeypatch.setattr(upload, "clock", lambda: clock() + 1000)
+        uploaded(d)
+    assert has_every_revision(archive, 3) and "got no answer" in caplog.text
+
+
+def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, monkeypatch):
+    monkeypatch.setattr(upload, "PATIENCE", 0.1)
+    monkeypatch.setattr(archiving, "GIVE_UP_AFTER", 10**6)
+    with cluster(tmp_path, archive=archive, options=Options(archive_interval=0.05)) as nodes:
+        uploaded(*nodes)
+        with requests_lost(weathers[nodes.index(leader_of(nodes))]):
+            count(nodes[0], 3)
+            uploaded(*nodes)
+            assert has_every_revision(archive, 3)
+
+
+def test_an_archive_is_pruned_although_every_upload_fails(tmp_path, archive, weather):
+    """It may be full because of what a killed node has left."""
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
+        count(d, 1)
+    with ReplicatedDict(tmp_path / "node") as d:
+        count(d, 1)
+    [part], weather.is_full = archive.iterdir(), True
+    (part / "abandoned.part").touch()
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN):
+        wait_until(lambda: not (part / "abandoned.part").exists(), "the file is deleted")
+
+
 def test_closing_gives_up_on_a_hanging_archive(tmp_path, archive, weather, monkeypatch, caplog):
     """The directory is free afterwards, and the next run uploads what was missing."""
     monkeypatch.setattr(archiving, "FINISH_WITHIN", 0.1)
@@ -165,11 +231,7 @@ def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
         assert has_every_revision(archive, 5)
 
 
-def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, monkeypatch):
-    weathers = []
-    monkeypatch.setattr(
-        node_runner, "place_at", lambda path: weathers.append(Weather()) or FragileFolder(Path(path), weathers[-1])
-    )
+def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, weathers):
     with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
         for target in nodes[:2]:
             uploaded(*nodes)
@@ -243,6 +305,15 @@ def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
     ) as d:
         count(d, 1)
     assert has_every_revision(archive, 1)
+
+
+def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, monkeypatch):
+    monkeypatch.setattr(founding_guard, "PATIENCE", 0.05)
+    guard = founding_guard.FoundingGuard(FragileFolder(archive, weather))
+    with requests_lost(weather) as recover:
+        assert "has not answered" in guard.waiting_for()
+        recover()
+        wait_until(lambda: guard.waiting_for() is None, "the archive is known to be empty")
 
 
 def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import subprocess
 import sys
 import threading
@@ -20,6 +21,7 @@ class Weather:
 
     def __init__(self) -> None:
         self.error: OSError | None = None
+        self.is_full = False
         self.answers = threading.Event()
         """Requests hang while this is not set."""
         self.answers.set()
@@ -45,6 +47,8 @@ class FragileFolder(Folder):
 
     def write(self, name, content):
         self._request("write")
+        if self._weather.is_full:
+            raise OSError(errno.ENOSPC, "No space left")
         super().write(name, content)
 
     def sub(self, name):
