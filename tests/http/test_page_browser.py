@@ -210,24 +210,29 @@ def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: web
 
 
 def test_the_last_tile_is_never_alone_in_its_row(d, port, chromium):
-    """On any screen, the last tile shares its row, with or without the tile for the certificate."""
+    """On any screen, the last tile shares its row, with or without the tiles for the archive and the certificate."""
     is_alone = """
         const tiles = document.getElementById("figures");
-        const extra = tiles.lastElementChild.cloneNode(true);
-        extra.firstElementChild.textContent = "Certificate expires";
         const alone = () => tiles.lastElementChild.offsetTop > tiles.lastElementChild.previousElementSibling.offsetTop;
-        const without = alone();
-        tiles.append(extra);
-        const withCertificate = alone();
-        extra.remove();
-        return [without, withCertificate];
+        const optional = [["Archive", "up to date"], ["Certificate expires", "2030-12-31"]];
+        const [archive, certificate] = optional.map((texts) => {
+            const tile = tiles.lastElementChild.cloneNode(true);
+            [tile.firstElementChild.textContent, tile.lastElementChild.textContent] = texts;
+            return tile;
+        });
+        return [[], [archive], [certificate], [archive, certificate]].map((extra) => {
+            tiles.append(...extra);
+            const found = alone();
+            extra.forEach((tile) => tile.remove());
+            return found;
+        });
     """
     with tab(chromium) as browser:
         chromium.get(f"http://localhost:{port}/")
         browser.shows("#figures", "Keys")
         for width in (360, 660, 800, 1040, 1280):
             assert browser.fits(width)
-            assert chromium.execute_script(is_alone) == [False, False], width
+            assert chromium.execute_script(is_alone) == [False] * 4, width
 
 
 def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
@@ -311,6 +316,22 @@ def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
         browser.click("#browse button")
         browser.shows("#keys button", "secret")
         assert token not in browser.driver.current_url
+
+
+def test_an_access_token_sees_its_keys_until_it_ends(d: Dict, chromium: webdriver.Chrome) -> None:
+    """The page works with an access token. Once that is revoked, the page asks for another."""
+    d.update({"app/mine": 1, "other/theirs": 2})
+    with serving(d, token="the-token-of-the-port") as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#token h2", "requires a token")
+        browser.type("#token-text", d.create_token("app", read="app/"))
+        browser.click("#token button")
+        browser.shows("#figures", "Keys")
+        browser.click("#browse button")
+        browser.shows("#keys", "app/mine")
+        assert "other/" not in browser.text("#keys")
+        d.revoke_token("app")
+        browser.shows("#token-problem", "does not accept")
 
 
 def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome) -> None:
