@@ -46,6 +46,11 @@ class Token:
         return _masked(self._client_key, self.verifier, transcript)
 
 
+def is_token(text: str) -> bool:
+    """Whether a text has the form of a token."""
+    return _FORM.fullmatch(text.strip()) is not None
+
+
 def parse_token(text: object) -> Token:
     """Read a token, ignoring whitespace around it. Raises a `ValueError` that doesn't show the text."""
     found = _FORM.fullmatch(text.strip()) if isinstance(text, str) else None

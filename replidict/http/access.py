@@ -17,16 +17,19 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+from functools import partial
 from typing import Any
 
 from starlette.datastructures import Headers
 from starlette.requests import Request
+from starlette.routing import Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from replidict.aio.async_dict import find_token
 from replidict.api.internals import acting_for, core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import AccessDenied, ReplidictError, brief, printable
+from replidict.http.limits import Responses
 from replidict.http.problems import Problem, problem_of
 from replidict.http.requests import path_of
 from replidict.machine.access.rights import Touch
@@ -50,6 +53,11 @@ LOOKUP_WITHIN = 5.0
 REFUSAL_LINES = 10
 """How many refusals are logged per minute for each token."""
 
+NOT_FOR_THE_PORT = (
+    "this is an access token, and as the port's own token it would allow everything. Give the port a random one: it "
+    "then accepts all access tokens, and limits each to its prefixes"
+)
+
 _CALLER = "replidict.caller"
 _CHALLENGE = 'Bearer realm="replidict"'
 
@@ -58,8 +66,10 @@ class Caller:
     """Who has made a request. Without an access `token`, the caller may do everything. Keys and prefixes are those of
     the served dict, which may be a sub-dict."""
 
-    def __init__(self, d: ReplicatedDict[Any, Any], log: LogThrottle, token: TokenRecord | None = None) -> None:
-        self._dict, self._log, self._token = d, log, token
+    def __init__(
+        self, d: ReplicatedDict[Any, Any], log: LogThrottle, responses: Responses, token: TokenRecord | None
+    ) -> None:
+        self._dict, self._log, self._responses, self._token = d, log, responses, token
         self._under = core_of(d).keyspace.prefix
         self.token_id = None if token is None else token.id
 
@@ -81,6 +91,12 @@ class Caller:
         """Raise `AccessDenied` if the caller's token has ended since the request began."""
         if self._token is not None and await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN) is None:
             raise self._token.access.ended()
+
+    def check_room(self) -> None:
+        """Raise `Problem` if the caller's token has left too much unread. Call this after the last wait before making a
+        response that may be large."""
+        if self.token_id is not None:
+            self._responses.check_room(self.token_id)
 
     def visible(self, prefix: str) -> list[str]:
         """Return the prefixes of what the caller may read under this prefix, sorted. None begins with another."""
@@ -113,7 +129,7 @@ class Guard:
     def __init__(self, app: ASGIApp, d: ReplicatedDict[Any, Any], token: str | None) -> None:
         self._app, self._dict = app, d
         self._token = None if token is None else token.encode()
-        self._log = LogThrottle("HTTP")
+        self._log, self._responses = LogThrottle("HTTP"), Responses()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass an authorized request on to the application, and refuse any other."""
@@ -137,12 +153,15 @@ class Guard:
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            caller = scope[_CALLER] = Caller(self._dict, self._log, await self._authenticate(scope))
-            if route_of(path := path_of(scope)) not in TOKEN_ROUTES:
+            caller = scope[_CALLER] = Caller(self._dict, self._log, self._responses, await self._authenticate(scope))
+            if route_of(path := path_of(scope)) not in TOKEN_ROUTES and _has_route(scope):
                 caller.check(Touch("cluster", f"use the path {brief(path)}"))
+            caller.check_room()
         except (Problem, ReplidictError) as error:
             await (error if isinstance(error, Problem) else problem_of(error)).response()(scope, receive, send)
             return
+        if caller.token_id is not None:
+            send = partial(self._responses.send, caller.token_id, send)
         before = acting_for.set(caller.token_id)
         try:
             await self._app(scope, receive, send)
@@ -182,6 +201,11 @@ class Guard:
         if found is None or not token.matches(found.verifier):
             raise _wrong("this token is wrong, was revoked or has expired")
         return found
+
+
+def _has_route(scope: Scope) -> bool:
+    """Whether the application knows a request's path. If not, it answers 404."""
+    return any(route.matches(scope)[0] is not Match.NONE for route in scope["app"].routes)
 
 
 def _wrong(why: str) -> Problem:

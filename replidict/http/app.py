@@ -26,7 +26,7 @@ from replidict.api.internals import dict_of, options_of, texts_in_order, without
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from replidict.errors import EncodingError, OutcomeUnknown
-from replidict.http.access import FOLDER, Caller, Guard, caller_of, route_of
+from replidict.http.access import FOLDER, NOT_FOR_THE_PORT, Caller, Guard, caller_of, route_of
 from replidict.http.limits import Bodies, Bulkhead
 from replidict.http.problems import HANDLERS, Problem
 from replidict.http.requests import (
@@ -48,6 +48,7 @@ from replidict.http.requests import (
     value_of,
 )
 from replidict.http.streams import Live, StatusPage, Watches
+from replidict.token_keys import is_token
 
 # -- request metrics --------------------------------------------------------------------------------------------------
 #
@@ -212,6 +213,7 @@ class Endpoints:
         await catch_up(self._aio, *reading)
         seen = await self._aio.versioned(key, timeout=reading.timeout)
         await caller_of(request).check_valid()
+        caller_of(request).check_room()
         if condition is not None and not condition.holds(None if seen is None else seen.revision):
             if not condition.negated or seen is None:
                 raise _unmet(key, condition)
@@ -233,7 +235,7 @@ class Endpoints:
         if "Content-Range" in request.headers:
             raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
         aio = self._aio
-        async with self._bodies.read(request) as body:
+        async with self._bodies.read(request, is_json=parse) as body:
             value = json_value_of(body) if parse else value_of(body, request.headers.get("Content-Type", ""))
             revision: int | None = None
             if condition is None:
@@ -279,7 +281,7 @@ class Endpoints:
         """POST /transaction."""
         timeout = timeout_of(parameters_of(request, {"timeout"}))
         _refuse_condition(request)
-        async with self._bodies.read(request) as body:
+        async with self._bodies.read(request, is_json=True) as body:
             asked, caller = transaction_of(body), caller_of(request)
             for compare in asked.compare:
                 caller.check_key(compare.key, writes=False)
@@ -298,6 +300,7 @@ class Endpoints:
         await catch_up(self._aio, *reading)
         body = await self._listing.run(lambda: self._page(prefixes, after, limit), reading.timeout)
         await caller.check_valid()
+        caller.check_room()
         return Response(body, media_type="application/json")
 
     def _page(self, prefixes: Sequence[str], after: str | None, limit: int) -> bytes:
@@ -378,7 +381,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
 
     Raises:
         TypeError: `d` is not a replidict dict.
-        ValueError: `token` is empty.
+        ValueError: `token` is empty, or is an access token.
 
     Example:
         app = FastAPI()
@@ -386,6 +389,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     """
     if token is not None and (not isinstance(token, str) or not (token := token.strip())):
         raise ValueError("token= must be a non-empty str: anyone could send an empty one")
+    if token is not None and is_token(token):
+        raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
     d = without_type(dict_of(d))
     store, live, metrics = Endpoints(d), Live(d), Metrics(d)
     page = StatusPage(asks_for_token=token is not None)

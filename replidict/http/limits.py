@@ -1,14 +1,16 @@
-"""Limits on the memory for request bodies, and on the threads that handle requests. Each access token gets
-only a share of them."""
+"""Limits on the memory for request bodies and responses, and on the threads that handle requests. Each access token
+gets only a share of them."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
 from starlette.requests import Request
+from starlette.types import Message, Send
 
 from replidict.api.internals import acting_for
 from replidict.http.problems import Problem
@@ -25,6 +27,7 @@ from replidict.runtime.threads import Call, Workers, clock
 # 1. If the Content-Length is above the limit, the server refuses the body without reading it. A body without a
 #    Content-Length is refused as soon as it exceeds the limit.
 # 2. A body that arrives slowly can occupy memory and a connection only for a limited time. It never occupies a thread.
+# 3. Parsed JSON can be many times larger than its text. A token's JSON counts accordingly, but one body always fits.
 
 
 SECONDS = 30.0
@@ -32,6 +35,8 @@ SECONDS = 30.0
 MIN_ROOM = 64 * 1024 * 1024
 """The total memory limit for request bodies, in bytes. If necessary, the limit is raised to fit four bodies of the
 maximum size."""
+PARSED = 16
+"""How many times its size a token's JSON counts as (rule 3)."""
 
 
 class Bodies:
@@ -43,7 +48,7 @@ class Bodies:
         self._room, self._held = max(MIN_ROOM, 4 * max_bytes), Shares()
 
     @asynccontextmanager
-    async def read(self, request: Request) -> AsyncIterator[bytes]:
+    async def read(self, request: Request, *, is_json: bool = False) -> AsyncIterator[bytes]:
         """Read the body of a request. Use this with `async with`: the body counts towards the memory limit until the
         block ends. Raises `Problem` if the body is too large, arrives too slowly, or doesn't fit in the remaining
         memory."""
@@ -58,9 +63,7 @@ class Bodies:
                     async for chunk in request.stream():
                         if held + len(chunk) > self._max_bytes:
                             raise self._too_large()
-                        if not self._held.take(token_id, self._room, len(chunk)):
-                            raise Problem("busy", "too many large bodies are being received")
-                        held += len(chunk)
+                        held += self._take(token_id, len(chunk))
                         chunks.append(chunk)
             except TimeoutError:
                 raise Problem(
@@ -68,12 +71,62 @@ class Bodies:
                     f"the body did not come within {SECONDS:g} s",
                     {"Connection": "close"},
                 ) from None
+            if is_json and token_id is not None:
+                held += self._take(token_id, min(PARSED * held, self._room // 4) - held)
             yield b"".join(chunks)
         finally:
             self._held.give_back(token_id, held)
 
+    def _take(self, token_id: str | None, size: int) -> int:
+        if not self._held.take(token_id, self._room, size):
+            raise Problem("busy", "too many large bodies are being received")
+        return size
+
     def _too_large(self) -> Problem:
         return Problem("body-too-large", f"a value may have {self._max_bytes} bytes")
+
+
+# -- responses --------------------------------------------------------------------------------------------------------
+#
+# Limits the memory for the responses and events that the clients of an access token have not read yet.
+#
+# Rules:
+#
+# 1. An ASGI server buffers whatever it is given, and only then makes the application wait. So a large response is sent
+#    in pieces, and counts until the server has accepted the last one.
+# 2. The size of a response is not known in advance. So a token that has reached the limit gets no new response, and one
+#    below it gets a response of any size.
+
+
+UNREAD_MAX = 64 * 1024 * 1024
+"""The limit for one token, in bytes."""
+PIECE_BYTES = 64 * 1024
+
+
+class Responses:
+    """Sends responses to the holders of access tokens. Use it only in the event loop's thread."""
+
+    def __init__(self) -> None:
+        self._unread = Counter[str]()
+
+    def check_room(self, token_id: str) -> None:
+        """Raise `Problem` if a token has reached the limit (rule 2)."""
+        if self._unread[token_id] >= UNREAD_MAX:
+            raise Problem("busy", "the clients of this token have left too many large responses unread")
+
+    async def send(self, token_id: str, send: Send, message: Message) -> None:
+        """Pass an ASGI message to `send` (rule 1)."""
+        body = message.get("body", b"")
+        if len(body) <= PIECE_BYTES:
+            await send(message)
+            return
+        self._unread[token_id] += len(body)
+        try:
+            for start in range(0, len(body), PIECE_BYTES):
+                await send({**message, "body": body[start : start + PIECE_BYTES], "more_body": True})
+            await send({**message, "body": b""})
+        finally:
+            self._unread -= Counter({token_id: len(body)})
 
 
 # -- thread limits ----------------------------------------------------------------------------------------------------

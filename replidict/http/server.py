@@ -20,6 +20,7 @@ from typing_extensions import override
 from replidict.api.internals import let_attach, read_certificates
 from replidict.api.replicated_dict import ReplicatedDict, ServedDict
 from replidict.errors import ReplidictError, SecurityError, StorageError
+from replidict.http.access import NOT_FOR_THE_PORT
 from replidict.http.app import asgi
 from replidict.http.connection import ACCEPTS_AT_ONCE, HEAD_BYTES, LimitedConnection
 from replidict.http.shutdown import FORCED, ShutdownDeadline
@@ -29,6 +30,7 @@ from replidict.runtime.operating_system import listen_alone, usable_host
 from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
+from replidict.token_keys import is_token
 
 # -- server -----------------------------------------------------------------------------------------------------------
 #
@@ -98,6 +100,8 @@ def token_of(file: Path | None) -> str | None:
             f"{source}: a token for HTTP has at least {TOKEN_MIN_BYTES} characters of ASCII, and no spaces: make one "
             "with python -c 'import secrets; print(secrets.token_hex(32))'"
         )
+    if is_token(token):
+        raise SecurityError(f"{source}: {NOT_FOR_THE_PORT}")
     return token
 
 

@@ -89,7 +89,7 @@ def _denied(error: AccessDenied) -> str:
 #    received, and the stream continues after that revision. Heartbeats have ids, too. Otherwise, a client whose keys
 #    rarely change could have a last id that is no longer in the history.
 # 2. For each client, at most one change is held in memory.
-# 3. A stream ends when the node stops.
+# 3. A stream ends when the node stops, or if a change is due while its caller's token has left too much unread.
 
 
 MAX_WATCHES = 100
@@ -127,22 +127,26 @@ class Watches:
             limit_to(watch, visible)
         return EventStream(self._events(watch, caller), partial(self._open.give_back, caller.token_id))
 
-    async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> Change[str, Any] | None:
+    async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
+        """Return the event for the next change, or None after `seconds`. The decoded change may be much larger."""
         deadline = time.monotonic() + seconds
         while True:
             change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
             await caller.check_valid()
-            if change is not None or (seconds := deadline - time.monotonic()) <= 0:
-                return change
+            if change is not None:
+                caller.check_room()
+                return f"id: {change.revision}\ndata: {_data(change)}\n\n"
+            if (seconds := deadline - time.monotonic()) <= 0:
+                return None
 
     async def _events(self, watch: Watch[str, Any], caller: Caller) -> AsyncGenerator[str]:
         last_id = -1
         try:
             async with watch:
                 while True:
-                    change = await self._next(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
-                    if change is not None:
-                        yield f"id: {change.revision}\ndata: {_data(change)}\n\n"
+                    event = await self._next(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
+                    if event is not None:
+                        yield event
                     else:  # a heartbeat, with an id if the revision has changed (rule 1)
                         yield ":\n\n" if watch.revision == last_id else f":\nid: {watch.revision}\n\n"
                     last_id = watch.revision
@@ -152,6 +156,8 @@ class Watches:
             yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
         except AccessDenied as error:
             yield _denied(error)
+        except Problem as problem:
+            yield f": {problem}\n\n"
         except ReplidictError:
             yield ": this node has stopped\n\n"
 

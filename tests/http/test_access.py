@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from contextlib import ExitStack
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import ReplicatedDict, SecurityError
 from replidict.copy.calls import Prepared
-from replidict.http import access, streams
+from replidict.copy.waiting import acting_for
+from replidict.http import access, app, asgi, limits, streams
+from replidict.http.server import token_of
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from tests.support.clusters import QUICK, alone
+from tests.support.clusters import QUICK, alone, wait_until
 from tests.support.event_source import EventSource
-from tests.support.http import assert_problem, client_of, serving
+from tests.support.http import Client, assert_problem, client_of, request, serving
 from tests.support.two_programs import HIDDEN, READABLE, filled, node_and_token, of_others
 
 OWN = "the-token-of-the-port"
@@ -144,10 +150,12 @@ def test_a_sub_dict_is_checked_by_its_full_keys(d):
 
 
 def test_a_route_that_declares_nothing_is_refused(d, monkeypatch):
-    """Forgetting a declaration opens nothing."""
+    """Forgetting a declaration opens nothing. A mistyped path is not blamed on the token."""
     monkeypatch.setattr(access, "TOKEN_ROUTES", set())
     with client_of(d, token=OWN) as client:
-        assert_problem(client.get("/status", headers=bearer(d.create_token("all", write=""))), "access-denied")
+        client.headers |= bearer(d.create_token("all", write=""))
+        assert_problem(client.get("/status"), "access-denied")
+        assert_problem(client.get("/statsu"), None, 404)
 
 
 def test_a_port_without_a_token_is_not_restricted(d):
@@ -177,3 +185,80 @@ def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
     with serving(d, token=OWN) as (port, _), ExitStack() as stack:
         opened = [stack.enter_context(EventSource(port, path=path, token=token)) for token in tokens]
         assert [stream.status for stream in opened] == [200, 200, 503, 200, 200]
+
+
+def test_a_token_cannot_take_all_threads():
+    """Of the places in a pool, it leaves some to another token and to the port's own."""
+    bulkhead, proceed = limits.Bulkhead("test", 1, 3), threading.Event()
+
+    async def call(token_id):
+        acting_for.set(token_id)
+        return await bulkhead.run(proceed.wait, 0)
+
+    async def call_all():
+        calls = asyncio.gather(*map(call, ["greedy"] * 3 + ["other", None]), return_exceptions=True)
+        await asyncio.sleep(0)
+        proceed.set()
+        return await calls
+
+    with closing(bulkhead):
+        assert [each is True for each in asyncio.run(call_all())] == [True, True, False, True, True]
+
+
+def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
+    """Its holder would get full access. `serve --token-file` suggests `--http-token-file`, so this is an easy slip."""
+    token = d.create_token("app", read="app/")
+    monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", token)
+    for kind, make in ((ValueError, lambda: asgi(d, token=token)), (SecurityError, lambda: token_of(None))):
+        with pytest.raises(kind, match="it would allow everything") as caught:
+            make()
+        assert token not in str(caught.value)
+
+
+def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
+    """At the limit, its requests get 503 and its watches end. Others are served, and so is it once it has read."""
+    monkeypatch.setattr(limits, "UNREAD_MAX", 1024 * 1024)
+    token, other = d.create_token("app", read=""), d.create_token("other", read="")
+    d.update({"large": (large := ["\0" * 3_000_000]), "small": 1})  # as JSON, it is more than a socket buffers
+    asking = f"GET /kv/large HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n".encode()
+    with (
+        serving(d, token=OWN) as (port, _),
+        EventSource(port, token=token) as watch,
+        Client(port, asking, receive_buffer=65536) as slow,
+    ):
+
+        def status(shown):
+            return request(port, "GET", "/kv/small", headers=bearer(shown))[0]
+
+        slow.socket.recv(1, socket.MSG_PEEK)
+        assert [*map(status, (token, other, OWN))] == [503, 200, 200]
+        d["small"] = 2
+        assert watch.event() is None
+        assert json.loads(slow.answer()[1]) == large
+        wait_until(lambda: status(token) == 200, "the token is served again")
+
+
+@pytest.mark.parametrize(("method", "path"), [("PUT", "/kv/key?type=json"), ("POST", "/transaction")])
+def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, path):
+    """JSON counts as what it may become. Of any size, one body fits, and the port's own token is still served."""
+    monkeypatch.setattr(limits, "MIN_ROOM", 0)
+    monkeypatch.setattr(app, "Bodies", lambda _: limits.Bodies(1000))
+    body, token, written, waiting = '{"operations": []}'.ljust(200), d.create_token("app", write=""), app._written, []
+    proceed = threading.Event()
+
+    async def held_up(write):
+        waiting.append(write)
+        while not proceed.is_set():
+            await asyncio.sleep(0.005)
+        return await written(write)
+
+    monkeypatch.setattr(app, "_written", held_up)
+    with serving(d, token=OWN) as (port, _), ThreadPoolExecutor(4) as pool:
+        sent = []
+        try:
+            for shown in (token, token, token, OWN):
+                sent.append(pool.submit(request, port, method, path, body.encode(), bearer(shown)))
+                wait_until(lambda: len(waiting) + sum(each.done() for each in sent) == len(sent), "it has arrived")
+        finally:
+            proceed.set()
+        assert [each.result()[0] == 503 for each in sent] == [False, False, True, False]
