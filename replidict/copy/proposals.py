@@ -382,7 +382,7 @@ class Proposals:
             if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
                 self._refuse([write], NotCommitted(why))
                 continue
-            if self.has_token:
+            if self.has_token or type(write.operation) is cmd.AsToken:
                 if (its_work := work_of(write.operation)) > BATCH_WORK:
                     self._refuse([write], EncodingError(TOO_MANY_KEYS))
                     continue

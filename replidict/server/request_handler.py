@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import secrets
+import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -32,7 +33,7 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
 from replidict.operations import tokens
-from replidict.operations.arguments import encoded_key, encoded_pairs, ttl_of
+from replidict.operations.arguments import encoded_key, encoded_pairs, encoded_value, ttl_of
 from replidict.operations.entries import jobs_of
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import ANY_REVISION, PLAIN, Modifiers, Operations
@@ -247,10 +248,10 @@ class RequestHandler:
         self._operations: Operations[Any, Any] = Operations(
             node, Keyspace(node, self._options), ValueCodec(codec, self._options)
         )
-        self._decoded = self._large = _Values(decode, codec, self._operations)
-        if isinstance(codec, FaithfulCodec):
-            values = ValueCodec(_Verbatim(), self._options)
-            self._large = _Values(bytes, values.codec, Operations(node, Keyspace(node, self._options), values))
+        self._decoded = _Values(decode, codec, self._operations)
+        values = ValueCodec(_Verbatim(), self._options)
+        self._large = _Values(self._stored, values.codec, Operations(node, Keyspace(node, self._options), values))
+        self._converting = threading.Lock()  # a large value can be many times larger while it is decoded
         self._pools = self._new_pools(POOLS)
         self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
         self._is_closed = False
@@ -442,8 +443,14 @@ class RequestHandler:
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
     def _values(self, data: bytes, call: _Call) -> _Values:
-        """A token's large values are stored as they arrive, unless the node has a custom codec."""
         return self._large if call.token is not None and len(data) > DECODED_MAX else self._decoded
+
+    def _stored(self, data: bytes) -> bytes:
+        """Return what to store for a token's large value. It is decoded only for a custom codec, one at a time."""
+        if isinstance(self._codec, FaithfulCodec):
+            return data
+        with self._converting:
+            return encoded_value(decode(data), self._codec, self._options)
 
     def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
         fence = (request.lock, request.token) if isinstance(request, msg.SetFencedRequest) else None
@@ -483,7 +490,8 @@ class RequestHandler:
         """Re-encode a stored value with the package's own codec, because clients don't have the program's codec."""
         if data is None or isinstance(self._codec, FaithfulCodec):
             return data
-        return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
+        with self._converting if len(data) > DECODED_MAX else nullcontext():
+            return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
     def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
         run(self._node, Waiter.read_barrier, call.left)

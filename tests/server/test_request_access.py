@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import random
@@ -14,12 +15,14 @@ from msgspec import inspect
 
 from replidict import AccessDenied, EncodingError, ReplidictError
 from replidict.client import Client
+from replidict.copy.waiting import acting_for
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.queues import DIGITS, key_of
 from replidict.protocol import client_messages as msg
 from replidict.runtime.threads import clock
 from replidict.security import security_for
 from replidict.server import request_access, request_handler
+from replidict.token_keys import parse_token
 from replidict.transport import admission
 from replidict.transport.framing import WireError, frame
 from tests.support.clusters import QUICK, cluster, wait_until, wire_of
@@ -126,6 +129,40 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
                 client.request(msg.SetManyRequest, msg.encode_entries([entry] * count))
 
 
+def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, monkeypatch):
+    """The node must decode them, whether they are written or read."""
+    locked = []
+
+    class Codec:
+        def encode(self, value):
+            return self.decode(value)[::-1]
+
+        def decode(self, data):
+            if len(data) > request_handler.DECODED_MAX:
+                locked.append(handler._converting.locked())
+            return bytes(data)
+
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60, codec=Codec()) as (node,):
+        handler, value = wire_of(node).clients.on_request.__self__, b"a" + bytes(300_000)
+        with client_with(node, node.create_token("app", write="app/")) as client:
+            client.request(msg.SetRequest, KEY, encode(value))
+            assert decode(client.request(msg.GetRequest, KEY, False).value) == value[::-1]
+    assert locked == [True, True]
+
+
+def test_writes_for_tokens_do_little_work_in_one_entry(both):
+    """However many arrive at once, as they can over HTTP, they don't hold up the nodes or return too much together."""
+    node, token = both
+
+    async def write_all():
+        acting_for.set(parse_token(token).id)
+        await asyncio.gather(*(node.aio.increment("app/number") for _ in range(640)))
+
+    before = node._core.copy.machine.applied_index
+    asyncio.run(write_all())
+    assert node["app/number"] == 641 and node._core.copy.machine.applied_index - before >= 10
+
+
 def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
     """`--node a,b` and `watch` rely on this, also with a token that may read no key."""
     with (
@@ -135,6 +172,17 @@ def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
         assert client.is_current(60)
         other.close()
         wait_until(lambda: not client.is_current(0.3), "the node is not current")
+
+
+def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
+    """Without a leader, the reads that check its revision would pile up. HTTP uses the dict's own watches."""
+    node, reads = both[0], []
+    monkeypatch.setattr(node._core.copy.reads, "submit", reads.append)
+    node.watch(after=10**9).close()
+    with client_with(*both) as client:
+        next(client.stream(msg.WatchRequest, None, None, 10**9))
+    wait_until(lambda: [read.abandoned for read in reads] == [True, True], "both reads are abandoned", 30)
+    monkeypatch.undo()
 
 
 def test_waiting_requests_use_only_a_share_of_the_memory(both, monkeypatch):

@@ -62,6 +62,7 @@ TOO_MANY_KEYS = (
 )
 
 _SCAN = BATCH_WORK // 32
+_AS_TOKEN = BATCH_WORK // 64  # each has a guard of its own, so nothing else limits their results and sums together
 _WORK: dict[type, int] = {
     cmd.Take: 100,
     **dict.fromkeys(
@@ -84,6 +85,8 @@ def work_of(operation: Part) -> int:
     """Return how long an operation may take, relative to a plain write. Some must search all keys, or a large value."""
     if isinstance(operation, cmd.Fenced | cmd.Expiring):
         return work_of(operation.operation)
+    if isinstance(operation, cmd.AsToken):
+        return max(work_of(operation.operation), _AS_TOKEN)
     if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
         return 1 + len(operation.leases) // 4
     keys = count_keys(operation.named_keys())
