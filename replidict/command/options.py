@@ -91,7 +91,10 @@ class Protection(TypedDict):
 
 
 def protected(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options for credentials to a command. The command receives them as the argument `protection`."""
+    """Add the options for credentials to a command. The command receives them as the argument `protection`.
+
+    If the command also has the option `--token-file`, and a token is used, the other credentials are not even read.
+    """
 
     @click.option(
         "--secret-file", "secret_files", type=PATH, multiple=True, envvar="REPLIDICT_SECRET_FILE",
@@ -115,6 +118,9 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         insecure: bool,
         **rest: Any,
     ) -> None:
+        if "token_file" in rest and (token := _token_in_use(rest.pop("token_file"))) is not None:
+            command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
+            return
         tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_files)
         try:
             command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
@@ -148,22 +154,15 @@ def _read_secret(file: Path) -> str | bytes:
         return given.strip()
 
 
-def _with_token(command: Callable[..., None]) -> Callable[..., None]:
-    """Add `--token-file` to a command that is `protected`. An option beats the environment. If the environment has both
-    a token and other credentials, the token is used, because it allows less."""
-
-    @click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
-    @functools.wraps(command)
-    def wrapped(token_file: Path | None, protection: Protection, **rest: Any) -> None:
-        source = click.get_current_context().get_parameter_source
-        if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
-            if (token := _token(token_file)) is not None:
-                protection = Protection(tls=None, secret=None, insecure=False, token=token)
-        elif source("token_file") is ParameterSource.COMMANDLINE:
-            raise click.UsageError("give only one of --token-file, --secret-file and --cert")
-        command(protection=protection, **rest)
-
-    return wrapped
+def _token_in_use(file: Path | None) -> str | None:
+    """Return the token to use, if any. An option beats the environment. If the environment has both a token and other
+    credentials, the token is used, because it allows less."""
+    source = click.get_current_context().get_parameter_source
+    if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
+        return _token(file)
+    if source("token_file") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("give only one of --token-file, --secret-file and --cert")
+    return None
 
 
 def _token(file: Path | None) -> str | None:
@@ -234,7 +233,8 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
         help="Time limit for each reply.",
     )  # fmt: skip
-    return node(timeout(protected(_with_token(command))))
+    token = click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
+    return node(timeout(protected(token(command))))
 
 
 def nodes_of(option: str) -> list[str]:

@@ -87,8 +87,9 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
     return d
 
 
-def _refuse_token(arguments: Mapping[str, Any]) -> None:
-    if "token" in arguments:
+def _refuse_token(arguments: dict[str, Any]) -> None:
+    """Remove `token=None` from the arguments for a directory. Raises `TypeError` for any other token."""
+    if arguments.pop("token", None) is not None:
         raise TypeError("token= goes with connect=: a process that opens a directory has access to all keys")
 
 

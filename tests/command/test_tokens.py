@@ -141,7 +141,7 @@ def test_create_list_and_revoke(both, tmp_path):
 
 
 def test_which_credentials_are_used(both, tmp_path):
-    """An option beats the environment, and there a token beats the secret."""
+    """An option beats the environment, and there a token beats the secret. What is not used is not read."""
     node, token = both
     (tmp_path / "token").write_text(f"\ufeff{token}\r\n", encoding="utf-8")
     (tmp_path / "secret").write_text(SECRET)
@@ -149,6 +149,7 @@ def test_which_credentials_are_used(both, tmp_path):
         ("", {"REPLIDICT_TOKEN": token, "REPLIDICT_SECRET_FILE": "secret"}, 7),
         ("", {"REPLIDICT_TOKEN": "", "REPLIDICT_SECRET": SECRET}, 0),
         ("--token-file token", {"REPLIDICT_SECRET": SECRET}, 7),
+        ("--token-file token", {"REPLIDICT_SECRET_FILE": "unreadable", "REPLIDICT_CA": "ca.pem"}, 7),
         ("--secret-file secret", {"REPLIDICT_TOKEN": token}, 0),
         ("--secret-file secret --token-file token", {}, 2),
     ]:

@@ -160,6 +160,7 @@ def test_a_token_in_the_wrong_place(tmp_path):
     for make in (ReplidictCache, ReplidictJobStore):
         with pytest.raises(TypeError, match="token= goes with connect=: a process"):
             make(path=tmp_path, token="rdt_secret")
+    ReplidictCache(path=tmp_path, token=None)  # as from `os.environ.get`
     with pytest.raises(ValueError, match="a token is for a client"):
         Section(data_dir="data", address="a:1", peers=[], token="rdt_secret").arguments()
     with pytest.raises(tooz.ToozError, match=r"^replidict://host:7000: give"):
