@@ -42,6 +42,12 @@ def without_type(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
     return SubDict(core.view(core.keyspace, core.codec.for_view(core.keyspace, Typing(Any))))
 
 
+def for_serving(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
+    """Return a dict with the same keys as `d`, whose values are only fit for `to_json` (see `decode_untrusted`)."""
+    core = core_of(d)
+    return SubDict(core.view(core.keyspace, core.codec.for_serving()))
+
+
 def options_of(d: ReplicatedDict[Any, Any]) -> Options:
     """The options that the dict was opened with."""
     return core_of(d).options

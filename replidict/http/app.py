@@ -22,7 +22,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from replidict.aio.async_dict import AsyncDict, catch_up, commit
-from replidict.api.internals import dict_of, options_of, texts_in_order, without_type
+from replidict.api.internals import dict_of, for_serving, options_of, texts_in_order, without_type
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from replidict.errors import EncodingError, OutcomeUnknown
@@ -179,7 +179,7 @@ class Endpoints:
     """The endpoints for keys and values, and for the state of the node."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
-        self._dict, self._aio, options = d, d.aio, options_of(d)
+        self._dict, self._aio, options = d, for_serving(d).aio, options_of(d)
         self._max_key_bytes = options.max_key_bytes
         # An encoded value is up to 5 bytes longer than the body, because it includes the type and length.
         self._bodies = Bodies(options.max_value_bytes - 5)
@@ -409,7 +409,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
             Route("/kv", store.list),
             Route("/kv/{key:replidict_key}", store.item, methods=["GET", "PUT", "DELETE", "POST"]),
             Route("/transaction", store.transaction, methods=["POST"]),
-            Route("/watch", Watches(d).watch),
+            Route("/watch", Watches(for_serving(d)).watch),
             Route("/status", store.status),
             Route("/members", store.members),
             Route("/locks", store.locks),

@@ -11,7 +11,7 @@ from enum import Enum
 from functools import cache
 from itertools import chain
 from traceback import format_exception_only
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -20,7 +20,16 @@ from msgspec import Raw
 from msgspec.msgpack import Encoder, Ext
 
 from replidict.errors import MAX_INT_BITS, DecodingError, EncodingError, brief
-from replidict.machine.decoding import MALFORMED, MAX_DEPTH, SAFETY, ValueBuilder, fold, unpack
+from replidict.machine.decoding import (
+    HASHED_MAX,
+    MALFORMED,
+    MAX_DEPTH,
+    SAFETY,
+    UnhashedBuilder,
+    ValueBuilder,
+    fold,
+    unpack,
+)
 
 # -- large encoding ---------------------------------------------------------------------------------------------------
 #
@@ -201,9 +210,24 @@ def decode(data: bytes, /) -> Any:
         except RecursionError:  # deeply nested lists, or a caller with little stack left
             return fold(data, ValueBuilder(), MAX_DEPTH)
     except (RecursionError, *MALFORMED) as error:
-        if data[: len(LABEL)] == LABEL:
-            raise EncodingError("it was written with a custom codec=, which this process does not have") from None
-        raise EncodingError(f"not an encoded value: {type(error).__name__}: {error}") from error
+        _refuse(data, error)
+
+
+def decode_untrusted(data: bytes, /) -> Any:
+    """Like `decode`, but in linear time, for a node that only needs a number or `to_json`. The sets and dicts of a
+    large value may have other types (see `UnhashedBuilder`)."""
+    if len(data) <= HASHED_MAX:
+        return decode(data)
+    try:
+        return fold(data, UnhashedBuilder(), MAX_DEPTH)
+    except (RecursionError, *MALFORMED) as error:
+        _refuse(data, error)
+
+
+def _refuse(data: bytes, error: Exception) -> NoReturn:
+    if data[: len(LABEL)] == LABEL:
+        raise EncodingError("it was written with a custom codec=, which this process does not have") from None
+    raise EncodingError(f"not an encoded value: {type(error).__name__}: {error}") from error
 
 
 def encode_key(key: Any, /) -> bytes:

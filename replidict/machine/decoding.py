@@ -294,6 +294,36 @@ class ValueBuilder:
         return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
+HASHED_MAX: Final = 16 * 1024
+"""Building a set or dict takes quadratic time if the hashes of its numbers collide, and holds the GIL. For this many
+encoded bytes, that takes some milliseconds."""
+
+
+class UnhashedBuilder:
+    """A `Maker` that hashes nothing but str, whose hashes are random. A set becomes a list. A dict with other keys,
+    which JSON can't represent either, becomes `{None: None}`."""
+
+    leaf = staticmethod(_decode_scalar)
+    array = list
+
+    @staticmethod
+    def extension(code: int, data: bytes | memoryview) -> Any:
+        """Return a scalar. Times are made of MessagePack, which could hide a map."""
+        if 8 <= code <= 11 and len(data) > HASHED_MAX:
+            raise ValueError("a time is too long")
+        return build_leaf(code, data)
+
+    @staticmethod
+    def container(code: int, parts: list[Any]) -> Any:
+        """Return a dict, a tuple, or the list for a set."""
+        return UnhashedBuilder.mapping(parts) if code == 6 else tuple(parts) if code == 3 else parts
+
+    @staticmethod
+    def mapping(parts: list[Any]) -> dict[Any, Any]:
+        """Return a dict. `parts` has alternating keys and values."""
+        return ValueBuilder.mapping(parts) if {str}.issuperset(map(type, parts[::2])) else {None: None}
+
+
 Unpack: TypeAlias = Callable[[bytes | memoryview], Any]
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from typing_extensions import override
 
 from replidict.errors import DecodingError, EncodingError, brief
-from replidict.machine.codec import Codec, FaithfulCodec, quick_decoder, value_of, without_label
+from replidict.machine.codec import Codec, FaithfulCodec, decode_untrusted, quick_decoder, value_of, without_label
 from replidict.machine.equality import equal
 from replidict.operations.arguments import encoded_pairs, encoded_value
 from replidict.operations.conversion import Converter, converter_for, guarded
@@ -78,6 +78,14 @@ class ValueCodec:
         if converter is None:
             return ValueCodec(self.codec, self._options, exact, keep_unknown)
         return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown)
+
+    def for_serving(self) -> ValueCodec:
+        """Return a codec without a type, for a process that reads values only to answer clients. Unless the program has
+        its own codec, no value that a token has stored can hold that process up (see `decode_untrusted`)."""
+        served = ValueCodec(self.codec, self._options)
+        if served.is_faithful:
+            served.decode, served.decode_quickly = partial(value_of, decode_untrusted), decode_untrusted
+        return served
 
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
         """Encode a value. Raises `EncodingError` if it can't be stored or is too large. `key` is for the message."""

@@ -22,10 +22,19 @@ from replidict.copy.leases import milliseconds
 from replidict.copy.reads import confirm
 from replidict.copy.waiting import Waiter, acting_for, run
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.errors import AccessDenied, NotCommitted, ReadTimeout, ReplidictError, brief, printable
+from replidict.errors import AccessDenied, EncodingError, NotCommitted, ReadTimeout, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Access, Touch
-from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
+from replidict.machine.codec import (
+    Codec,
+    FaithfulCodec,
+    decode,
+    decode_key,
+    decode_untrusted,
+    encode,
+    encode_key,
+    value_of,
+)
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import decode_job
@@ -51,7 +60,6 @@ from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
 from replidict.server.request_access import check_request
 from replidict.server.supersede_notifier import take_notice
-from replidict.server.token_holders import DECODED_MAX
 from replidict.status import Status, without_digest
 from replidict.storage.backup import not_made
 from replidict.storage.directory import remove
@@ -174,6 +182,9 @@ FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is 
 PIECE_BYTES = 256 * 1024
 KEYS_BYTES = 64 * 1024
 
+CONVERTED_MAX = 256 * 1024
+"""Larger values are converted for a custom codec one at a time, because they can be many times larger when decoded."""
+
 ASKED = "asked-"
 """Backups for clients are written to temporary files whose names begin with this."""
 
@@ -250,8 +261,8 @@ class RequestHandler:
         )
         self._decoded = _Values(decode, codec, self._operations)
         values = ValueCodec(_Verbatim(), self._options)
-        self._large = _Values(self._stored, values.codec, Operations(node, Keyspace(node, self._options), values))
-        self._converting = threading.Lock()  # a large value can be many times larger while it is decoded
+        self._of_tokens = _Values(self._stored, values.codec, Operations(node, Keyspace(node, self._options), values))
+        self._converting = threading.Lock()
         self._pools = self._new_pools(POOLS)
         self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
         self._is_closed = False
@@ -431,7 +442,7 @@ class RequestHandler:
         if_absent: bool = False,
         if_revision: int | None = None,
     ) -> Answer:
-        values = self._values(request.value, call)
+        values = self._values(call)
         key, value, operations = decode_key(request.key), values.decode(request.value), values.operations
         if if_absent:
             return msg.ConditionAnswer(request.id, run(self._node, operations.add, key, value, modifiers, call.left))
@@ -442,14 +453,16 @@ class RequestHandler:
         revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _values(self, data: bytes, call: _Call) -> _Values:
-        return self._large if call.token is not None and len(data) > DECODED_MAX else self._decoded
+    def _values(self, call: _Call) -> _Values:
+        return self._decoded if call.token is None else self._of_tokens
 
     def _stored(self, data: bytes) -> bytes:
-        """Return what to store for a token's large value. It is decoded only for a custom codec, one at a time."""
+        """Return what to store for a token's value. It is decoded only for a custom codec (see `is_value`)."""
+        if not data:
+            raise EncodingError("an entry without bytes is not a value")
         if isinstance(self._codec, FaithfulCodec):
             return data
-        with self._converting:
+        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
             return encoded_value(decode(data), self._codec, self._options)
 
     def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
@@ -477,7 +490,7 @@ class RequestHandler:
         return changes_for(request, self._node, waits, self._plain, call.only(request.prefix or ""))
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
-        key, by, default = decode_key(request.key), decode(request.by), decode(request.default)
+        key, by, default = decode_key(request.key), *map(decode_untrusted, (request.by, request.default))
         try:
             total = run(self._node, self._operations.increment, key, by, default, call.left)
         except (TypeError, OverflowError) as error:
@@ -490,7 +503,7 @@ class RequestHandler:
         """Re-encode a stored value with the package's own codec, because clients don't have the program's codec."""
         if data is None or isinstance(self._codec, FaithfulCodec):
             return data
-        with self._converting if len(data) > DECODED_MAX else nullcontext():
+        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
             return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
     def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
@@ -505,7 +518,7 @@ class RequestHandler:
                 )
 
     def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
-        entries, values = msg.decode_entries(request.entries), self._values(request.entries, call)
+        entries, values = msg.decode_entries(request.entries), self._values(call)
         pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, values.codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)

@@ -18,9 +18,6 @@ MESSAGE_PARTS, COMMAND_PARTS = 200_000, 12 * KEYS_MAX
 """How many scalars and containers a message may have, and the command or query in it. Each takes memory and time when
 it is decoded, however short it is."""
 
-DECODED_MAX = 256 * 1024
-"""A larger value of a client's request is not decoded, because that could take much memory."""
-
 _check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 MESSAGES: dict[type, Touch | None] = {

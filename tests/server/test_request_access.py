@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import logging
 import os
 import random
@@ -16,7 +17,8 @@ from msgspec import inspect
 from replidict import AccessDenied, EncodingError, ReplidictError
 from replidict.client import Client
 from replidict.copy.waiting import acting_for
-from replidict.machine.codec import decode, encode, encode_key
+from replidict.machine import decoding
+from replidict.machine.codec import decode, decode_untrusted, encode, encode_key, to_json
 from replidict.machine.queues import DIGITS, key_of
 from replidict.protocol import client_messages as msg
 from replidict.runtime.threads import clock
@@ -26,6 +28,8 @@ from replidict.token_keys import parse_token
 from replidict.transport import admission
 from replidict.transport.framing import WireError, frame
 from tests.support.clusters import QUICK, cluster, wait_until, wire_of
+from tests.support.event_source import EventSource
+from tests.support.http import request, serving
 from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
 from tests.support.wire import SECRET
 
@@ -122,11 +126,43 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
         assert node["app/key"] == value
         with pytest.raises(EncodingError, match="not a value"):
             client.request(msg.SetRequest, KEY, encode(value)[:-1])
+        with pytest.raises(EncodingError, match="not a value"):
+            client.request(msg.SetManyRequest, msg.encode_entries([msg.EncodedEntry(KEY, None)]))
         with pytest.raises(EncodingError, match="max_key_bytes"):
             client.request(msg.IncrementRequest, KEY, encode(bytes(100_000)), encode(0))
         for count, why in ((request_access.ENTRIES_MAX, "send fewer"), (request_access.ENTRIES_MAX + 1, "length")):
             with pytest.raises((ValueError, ReplidictError), match=why):
                 client.request(msg.SetManyRequest, msg.encode_entries([entry] * count))
+
+
+def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
+    """A set of numbers with the same hash would hold the GIL for minutes. Over HTTP, it still reads as a list."""
+    node, token = both
+    numbers, built, build = {number * (2**61 - 1) for number in range(3000)}, [], decoding.build_container
+    data, shown = encode(numbers), to_json(numbers)
+    monkeypatch.setattr(decoding, "build_container", lambda code, parts: built.append(code) or build(code, parts))
+    with client_with(node, token) as client, serving(node) as (port, _), EventSource(port) as watch:
+        client.request(msg.SetRequest, KEY, data)
+        for key, by in ((KEY, encode(1)), (encode_key("app/number"), data)):
+            with pytest.raises(ReplidictError, match=r"not a number|list"):
+                client.request(msg.IncrementRequest, key, by, encode(0))
+        assert request(port, "GET", "/kv/app/key") == (200, shown.encode())
+        assert request(port, "POST", "/kv/app/key?increment=1")[0] == 409
+        assert {*watch.message()["events"][0]["value"]} == numbers
+    assert not built
+
+
+def test_untrusted_values_have_the_same_json():
+    """What JSON can't represent is refused as before."""
+    padding = "x" * decoding.HASHED_MAX
+    value = [padding, {"a": (1, {2, (3,)}), "\ud800": frozenset("ab")}, datetime.date(2030, 1, 2), 10**30, b"", None]
+    assert to_json(decode_untrusted(encode(value))) == to_json(value)
+    for keys in ({1: 2}, {(1,): 2}):
+        with pytest.raises(TypeError, match="not all keys"):
+            to_json(decode_untrusted(encode([padding, keys])))
+    for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
+        with pytest.raises(EncodingError, match=r"middle|too long"):
+            decode_untrusted(data)
 
 
 def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, monkeypatch):
@@ -138,7 +174,7 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
             return self.decode(value)[::-1]
 
         def decode(self, data):
-            if len(data) > request_handler.DECODED_MAX:
+            if len(data) > request_handler.CONVERTED_MAX:
                 locked.append(handler._converting.locked())
             return bytes(data)
 
