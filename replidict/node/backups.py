@@ -268,8 +268,8 @@ def _check_room(directory: Path, needed: int) -> None:
 #    correct after a restart.
 # 2. The newest `snapshot_retain` snapshots are kept. An old one is deleted only after a new one is complete.
 # 3. A failure is logged, and the node tries again half an hour later. A failed snapshot never stops the node.
-# 4. The local history asks for extra snapshots (see `local_history`). They count like the others, but are deleted when
-#    the node needs their room.
+# 4. The local history asks for extra snapshots (see `local_history`). They neither replace nor delay the others, which
+#    may be all that is left from before a large mistake. The newest `EXTRAS` are kept while the node has room.
 
 
 logger = Logger(__name__)
@@ -279,6 +279,7 @@ EVERY = 1800.0  # how old the newest snapshot must be before another is made, in
 # nodes of a cluster don't all make their snapshots at once.
 POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
+EXTRAS = 2  # one for each half of the history
 
 
 class Automatic(HelperThread):
@@ -366,7 +367,8 @@ class Automatic(HelperThread):
             return []
 
     def _due(self) -> bool:
-        self._own = kept = self._kept()
+        self._own = self._kept()
+        kept = [file for file in self._own if EXTRA not in file.name]
         if not kept:
             return self._backups.revision > 0
         try:
@@ -387,7 +389,11 @@ class Automatic(HelperThread):
             found = automatic_snapshots(self._home)
         except (OSError, ReplidictError) as error:
             remove(unfinished)
-            self._not_before, self._no_extra_before = clock() + EVERY, clock() + POLL_INTERVAL
+            self._no_extra_before = clock() + POLL_INTERVAL
+            if not extra:
+                if getattr(error.__cause__, "errno", None) == errno.ENOSPC and self.drop_extras():
+                    return  # the next poll tries again
+                self._not_before = clock() + EVERY
             if not self._backups.has_stopped and not self._complained:
                 self._complained = True
                 logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
@@ -395,8 +401,15 @@ class Automatic(HelperThread):
         self._complained = False
         logger.info("%s: kept a snapshot of revision %d", kept, made.revision)
         found.sort(key=lambda pair: pair[1] in self._ids)  # those of an earlier node in this directory go first
-        for file, _ in found[: -self._retain]:
+        self._prune([file for file, _ in found])
+
+    def _prune(self, files: list[SnapshotFile]) -> None:
+        """Delete what rules 2 and 4 don't keep. `files` are all snapshots, oldest first."""
+        regular = [file for file in files if EXTRA not in file.name]
+        first = files.index(regular[-self._retain]) if len(regular) > self._retain else 0
+        old = files[:first] + [file for file in files[first:] if EXTRA in file.name][:-EXTRAS]
+        for file in old:
             remove(self._home / file.name)
         self._own = self._kept()
-        if len(found) > self._retain:
+        if old:
             self.on_pruned()

@@ -69,6 +69,7 @@ class LocalHistory:
         self._has_failed = False  # until a segment was written with room to spare
         if not self._is_on:
             shutil.rmtree(directory / HISTORY, ignore_errors=True)
+            automatic.drop_extras()
             return
         try:
             self._load()
@@ -89,7 +90,7 @@ class LocalHistory:
             if file.last > store.log.last_index:  # a power cut has shortened a log that was not synced
                 folder.remove(file.name)
             else:
-                self._segments.append((file, (folder.path / file.name).stat().st_size))
+                self._segments.append((file, _on_disk((folder.path / file.name).stat().st_size)))
                 self._written = max(self._written, file.last)
         self._mark = CommitMark(folder.path / COMMITTED)
         self._node.engine.before_applying = self._mark.note
@@ -201,14 +202,14 @@ class LocalHistory:
         """Write a segment or, if that fails, leave a gap."""
         try:
             name, content = encode_segment(entries)
-            if self._drop(sum(size for _, size in self._segments.copy()) + len(content) - LIMIT):
+            if self._drop(sum(size for _, size in self._segments.copy()) + _on_disk(len(content)) - LIMIT):
                 self._drop_before_snapshots()
             lacking = MARGIN + len(content) - shutil.disk_usage(self._directory).free
             if lacking > 0:
                 self._complain("the disk is nearly full")
             if self._drop(lacking) >= lacking:
                 self._folder.write(name, content)
-                self._segments.append((listing([name]).segments[0], len(content)))
+                self._segments.append((listing([name]).segments[0], _on_disk(len(content))))
                 self._has_failed = self._has_failed and lacking > -MARGIN
         except (OSError, MemoryError) as error:
             self._complain(describe_error(error))
@@ -261,6 +262,11 @@ class LocalHistory:
             for other in self._folder.path.parent.iterdir():
                 if other != self._folder.path:
                     shutil.rmtree(other, ignore_errors=True)
+
+
+def _on_disk(size: int) -> int:
+    """Return how much room a file takes, which is a whole number of blocks. So `LIMIT` also bounds tiny segments."""
+    return size + -size % 4096
 
 
 def _gathered(next_entries: Callable[[int], list[Entry] | None], after: int) -> list[Entry]:

@@ -1,6 +1,7 @@
 """A node keeps its history without set-up, within its limits, and never at the cost of its own work."""
 
 import logging
+import os
 import shutil
 import subprocess
 from contextlib import suppress
@@ -201,3 +202,32 @@ def test_no_snapshots_for_a_history_that_has_no_room(tmp_path, monkeypatch, capl
         wait_until(lambda: d.status().log_entries < 20, "the Raft log is short")
         assert not runner_of(d).history._lacks_snapshot() and not size_of(tmp_path)
     assert caplog.text.count("can't keep the history") == 1
+
+
+def test_extra_snapshots_push_out_no_regular_one(tmp_path):
+    """After a migration that outgrows the history, the snapshot from before it is all that can undo it. The extra
+    snapshots don't put off the next regular one, and they go when the history is turned off."""
+    with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=1)) as d:
+        automatic = runner_of(d)._automatic
+        count_to(d, 1)
+        automatic._take()
+        (regular,) = tmp_path.glob("snapshots/*.db")
+        for last in (2, 3, 4):
+            count_to(d, last)
+            automatic._take(extra=True)
+        assert len(list(tmp_path.glob("snapshots/*-extra.db"))) == 2 and regular.exists()
+        os.utime(regular, (0, 0))
+        assert automatic._due()
+    ReplicatedDict(tmp_path, options=Options(snapshot_retain=0)).close()
+    assert list(tmp_path.glob("snapshots/*.db")) == [regular]
+
+
+def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
+    """The regular one is tried again at the next poll, not half an hour later."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        automatic = runner_of(d)._automatic
+        count_to(d, 1)
+        automatic._take(extra=True)
+        monkeypatch.setattr("replidict.node.backups.ROOM", 1 << 60)
+        automatic._take()
+        assert not list(tmp_path.glob("snapshots/*.db")) and automatic._not_before < 0
