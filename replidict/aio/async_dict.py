@@ -883,10 +883,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     async def revert(self, past: Past, *, dry_run: bool = False, timeout: Seconds | None = None) -> Reverted:
         """Make the keys what they were in an earlier state. See `ReplicatedDict.revert`.
 
-        This runs in a thread, and a cancelled call still finishes. `Archive.at` blocks, so call that with
-        `asyncio.to_thread`.
+        This runs in a thread. A cancelled call stops after the write that is under way, so some keys may have been
+        reverted. `Archive.at` blocks, so call that with `asyncio.to_thread`.
         """
-        return await in_thread(lambda: self.sync.revert(past, dry_run=dry_run, timeout=timeout))
+        return await in_thread(lambda: self.sync.revert(past, dry_run=dry_run, timeout=timeout), cancellable=True)
 
     async def close(self) -> None:
         """Stop this node, and release its files and its address. Idempotent.

@@ -2216,8 +2216,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         Keys that were added since are deleted, and keys outside a sub-dict are not touched. This uses ordinary writes.
         It is not atomic, and if it fails, it can be repeated.
 
-        Keys get their old deadlines, and jobs come back as jobs. A key is left alone if it had a lease, has one now, or
-        would have expired by now.
+        Keys get their old deadlines, and jobs come back as jobs. A key that has a lease now is left alone. One that had
+        a lease, or would have expired by now, doesn't come back, and is deleted if it has another value now.
 
         Args:
             past: The earlier state of the whole dict, from `Archive.at`.

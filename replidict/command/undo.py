@@ -157,9 +157,16 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
             try:
                 return ReplicatedDict(path, timeout=timeout, options=_KEEP_SNAPSHOTS)
             except directory.InUseError:
-                return ReplicatedDict.attach(path, timeout=timeout, copy=False)
+                return _attach(path, timeout)
         node = address or node
     return connect_without_copy(nodes_of(node), timeout, protection)
+
+
+def _attach(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
+    try:
+        return ReplicatedDict.attach(path, timeout=timeout, copy=False)
+    except ReplidictError as error:
+        raise Failure(f"{error}. Or stop the program, and run this command again: the history stays") from error
 
 
 def _list(differences: list[Deviation]) -> None:

@@ -3,8 +3,9 @@
 Rules:
 
 1. Values are compared and written as bytes, so neither a codec nor a type can change them.
-2. A key is left alone if it has a lease now, had one then, or would have expired by now. Any other key gets its old
-   deadline back, and a job its priority, delay, attempts and name.
+2. A key that has a lease now is left alone. One that had a lease, or would have expired by now, is never written: if
+   it has another value now, it is deleted. Any other key gets its old deadline back. A job that is written gets its
+   priority, delay, attempts and name.
 3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
    command is small, so that it holds up no other write.
 """
@@ -29,9 +30,13 @@ from replidict.operations.answers import asking
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import CHECKED_BYTES, EXPIRING_BYTES
 from replidict.operations.queues import adopting
+from replidict.runtime.cancellation import give_up_if_cancelled
 
 KEYS_AT_ONCE, BYTES_AT_ONCE = 1000, 256 * 1024
 """The limits of one command."""
+
+SLACK_MS = 2000
+"""Deadlines that are this close count as equal. One that `revert` has written is late by the duration of that write."""
 
 
 class Reverted(NamedTuple):
@@ -40,7 +45,7 @@ class Reverted(NamedTuple):
     Attributes:
         added: The keys that were missing, and are back.
         changed: The keys that have their earlier value or ttl again.
-        deleted: The keys that didn't exist at the earlier time, and were deleted.
+        deleted: The keys that were deleted, because they didn't exist then, or their value can't come back.
     """
 
     added: int
@@ -81,16 +86,20 @@ class Reverting:
         prefix, leases, now = self._keyspace.prefix, self._past.coordination.leases, self._past_now()
         rows = (yield from asking(waiter, self._keyspace.query_for_all(), seconds, linearizable=True)).rows
         present: dict[Hashable, Row] = dict(zip(canonical_keys([row.key for row in rows]), rows, strict=True))
-        writes = []
+        writes, deletes, ahead = [], [], waiter.copy.cluster_clock.now() - now
         for key, item in self._past.items.items():
             if prefix and not (type(key) is str and key.startswith(prefix)):
                 continue
             row, expiring = present.pop(key, None), leases.expiring.get(item.position)
-            if expiring is not None and (expiring.lease is not None or (leases.deadline(item.position) or 0) <= now):
+            if row is not None and row.lease is not None:
                 continue
-            if row is None or (row.lease is None and not _is_same(item, expiring is not None, row)):
+            deadline = None if expiring is None else leases.deadline(item.position)
+            if expiring is not None and (expiring.lease is not None or (deadline or 0) <= now):
+                if row is not None and not _same_value(item, row):
+                    deletes.append(Deviation(None, row))
+            elif row is None or not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
                 writes.append(Deviation(item, row))
-        deletes = [Deviation(None, row) for row in present.values() if row.lease is None]
+        deletes += [Deviation(None, row) for row in present.values() if row.lease is None]
         self.differences = deletes + sorted(writes, key=lambda each: not each.shrinks)
         added = sum(each.now is None for each in writes)
         return Reverted(added, len(writes) - added, len(deletes))
@@ -101,6 +110,7 @@ class Reverting:
         done, total = 0, len(self.differences)
         try:
             for part, size in self._parts():
+                give_up_if_cancelled()
                 yield from self._write_part(waiter, part, size, seconds)
                 done += len(part)
                 progress(done / total)
@@ -143,15 +153,22 @@ class Reverting:
             yield cmd.Delete(difference.key)
             return
         put, deadline = cmd.Put(item.key, item.value), coordination.leases.deadline(item.position)
+        job = coordination.queues.jobs.get(item.position)
+        if job is not None and difference.now is not None:
+            yield cmd.Delete(item.key)  # or the job that has this number now would keep its state
         yield put if deadline is None else cmd.Expiring(put, max(deadline - self._past_now(), 1), None)
-        if (job := coordination.queues.jobs.get(item.position)) is not None:
+        if job is not None:
             rest_ms = max(job.due - self._past_now(), 0) if job.state == "delayed" else 0
             yield cmd.ImportJob(
                 job.prefix, job.number, job.priority, rest_ms, job.attempts, job.failed, job.unique, job.error
             )
 
 
-def _is_same(item: Item, expires: bool, row: Row) -> bool:
+def _same_value(item: Item, row: Row) -> bool:
     """Below feature level 4, a write loses its label."""
-    same_value = item.value == row.value or without_label(item.value) == row.value
-    return same_value and expires == (row.deadline is not None)
+    return item.value == row.value or without_label(item.value) == row.value
+
+
+def _same_deadline(then: int | None, now: int | None, ahead: int) -> bool:
+    """`ahead` is by how many milliseconds the clock of `now` is ahead of the clock of `then`."""
+    return then == now or (then is not None and now is not None and abs(now - ahead - then) <= SLACK_MS)

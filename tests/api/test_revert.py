@@ -1,6 +1,7 @@
 """`revert` and `restore` bring back an earlier state."""
 
 import asyncio
+import threading
 import time
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import pytest
 from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
+from replidict.operations.revert import Reverting
 from tests.support.clusters import QUICK, alone, standing_still
 
 
@@ -116,3 +118,64 @@ def test_restoring_a_revision(d, tmp_path):
     with ReplicatedDict(tmp_path / "new", options=QUICK) as new:
         assert new.versioned("k") == (1, revision) and new.revision > d.revision
         assert new.ttl("expires") > 500 and [job.priority for job in new.queue("jobs/").scan()] == [3]
+
+
+def test_a_deadline_that_was_moved_is_reverted(d, now):
+    """One that wasn't moved is no difference."""
+    d.set_many({"shortened": 1, "extended": 2, "same": 3}, ttl=3600)
+    past = now()
+    d.expire("shortened", 600)
+    d.expire("extended", 86400)
+    assert d.revert(past) == (0, 2, 0) and all(3000 < d.ttl(key) < 3700 for key in d)
+
+
+def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatch):
+    """The earlier value had a lease, or would have expired. If the key still has that value, it stays."""
+    with d.lease(600) as lease:
+        d.set("leased", 1, lease=lease)
+        d.set_many({"expired": 2, "renewed": 3}, ttl=600)
+        past, real = now(), time.time
+        d.update(leased="garbage", expired="garbage")
+    d.expire("renewed", 3600)
+    with monkeypatch.context() as patch:
+        patch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: real() + 1000))
+        assert d.revert(past) == (0, 0, 2)
+    assert dict(d) == {"renewed": 3}
+
+
+def test_a_job_does_not_inherit_the_state_of_another(d, now):
+    """A queue that was destroyed uses its numbers again."""
+    jobs = d.queue("jobs/")
+    jobs.put("old", priority=1)
+    past = now()
+    jobs.destroy()
+    jobs.put("new", priority=2)
+    jobs.get().fail("broken")
+    assert d.revert(past) == (0, 1, 0)
+    assert [(job.value, job.state, job.priority) for job in jobs.scan()] == [("old", "waiting", 1)]
+
+
+def test_a_cancelled_revert_stops(d, now, monkeypatch):
+    """It finishes the command that is under way, and sends no other."""
+    monkeypatch.setattr("replidict.operations.revert.KEYS_AT_ONCE", 1)
+    d.update(a=1, b=2, c=3)
+    past, began, cancelled, write = now(), threading.Event(), threading.Event(), Reverting._write_part
+    d.clear()
+
+    def slow(*arguments):
+        began.set()
+        cancelled.wait(60)
+        return write(*arguments)
+
+    async def cancel():
+        task = asyncio.create_task(d.aio.revert(past))
+        await asyncio.to_thread(began.wait, 60)
+        task.cancel()
+        await asyncio.sleep(0.01)  # the task's turn comes before this timer
+        cancelled.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    monkeypatch.setattr(Reverting, "_write_part", slow)
+    asyncio.run(cancel())
+    assert len(d) <= 1

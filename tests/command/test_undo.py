@@ -74,3 +74,11 @@ def test_a_time_is_local_unless_it_has_an_offset():
     """So the times that `history` prints can be pasted."""
     assert _moment("2026-12-26 14:05").timestamp() == time.mktime((2026, 12, 26, 14, 5, 0, 0, 0, -1))
     assert _moment("2026-12-26 14:05:00+00:00") == dt.datetime(2026, 12, 26, 14, 5, tzinfo=dt.UTC)
+
+
+def test_a_program_that_does_not_share_its_directory(tmp_path):
+    """`revert` can't write through it, and says what to do instead."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        d["k"] = 1
+        failed = run("revert", tmp_path, "--at", 0, "--timeout", 0.1)
+    assert failed.exit_code == 1 and "stop the program, and run this command again" in failed.stderr
