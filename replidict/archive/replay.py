@@ -97,6 +97,11 @@ class Replay(StateMachine):
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
 
     @property
+    def is_at_end(self) -> bool:
+        """Whether the archive has no later entry."""
+        return self.applied_index == self._source.last_index
+
+    @property
     @override
     def revision(self) -> int:
         return self._revision

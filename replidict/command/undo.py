@@ -129,6 +129,11 @@ def revert(
         core = core_of(d if prefix is None else d.sub(prefix))
         plan = reverting(core, past)
         counts = core.run(plan.compare, timeout)
+        if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:
+            raise Failure(
+                f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
+                f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
+            )
         if not dry_run:
             try:
                 with progress("Writing") as show:

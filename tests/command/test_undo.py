@@ -82,3 +82,16 @@ def test_a_program_that_does_not_share_its_directory(tmp_path):
         d["k"] = 1
         failed = run("revert", tmp_path, "--at", 0, "--timeout", 0.1)
     assert failed.exit_code == 1 and "stop the program, and run this command again" in failed.stderr
+
+
+def test_a_time_after_the_end_of_the_archive(tmp_path):
+    """The last state of a stopped member, or of a backup, may be much older than the time that was asked for."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d["k"] = "old"
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new", address := free_addresses(1)[0])
+    later = (dt.datetime.now(dt.UTC) + dt.timedelta(hours=1)).isoformat()
+    with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
+        d["k"] = "good"
+        failed = run("revert", tmp_path / "backup", "--at", later, "--node", address, "--timeout", 120)
+        assert failed.exit_code == 1 and "--at 1 to go back that far" in failed.stderr and d["k"] == "good"

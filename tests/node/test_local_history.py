@@ -195,7 +195,7 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
 
 
 def test_no_snapshots_for_a_history_that_has_no_room(tmp_path, monkeypatch, caplog):
-    """They would push out the regular ones. The node warns once, and its Raft log stays short."""
+    """They would lead nowhere. The node warns once, and its Raft log stays short."""
     monkeypatch.setattr(local_history, "MARGIN", 1 << 60)
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         count_to(d, 100)
