@@ -12,6 +12,8 @@ from zoneinfo import ZoneInfo
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
+from replidict.runtime.long_work import paced
+
 # -- deep decoding ----------------------------------------------------------------------------------------------------
 #
 # Decodes MessagePack without recursion, so that deeply nested data can't overflow the stack.
@@ -167,7 +169,7 @@ def has_more_parts(data: bytes | bytearray, most: int) -> bool:
     at, end = 0, len(data)
     if end <= most:
         return False
-    for _ in range(most):
+    for _ in paced(range(most)):
         head = data[at]
         if head < 0xC0:
             at += 1 + (head & 31 if head >= 0xA0 else 0)

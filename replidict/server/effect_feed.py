@@ -432,7 +432,7 @@ class EffectFeed:
 
     def send(self) -> int:
         """Do the next piece of work, and return its size, as for `CHUNK_BYTES`."""
-        work, connection = 0, self._connection
+        work = 0
         if self._gatherings:  # also if the connection is full (rule 3)
             self._gatherings[0].advance()
             work += CHUNK_BYTES
@@ -440,12 +440,12 @@ class EffectFeed:
                 self._gatherings.popleft()
         if self._can_scan:
             self._begin_scan()
-        if self._pages is not None and not connection.full:
+        if self._pages is not None and self._has_room():
             self._pages, size = self._send_chunk(self._pages)
             work += size
-        if self._update is None and self._needs_update and not connection.full:
+        if self._update is None and self._needs_update and self._has_room():
             self._update = self._begin_update()
-        if self._update is not None and not connection.full:
+        if self._update is not None and self._has_room():
             self._update, size = self._send_chunk(self._update)
             work += size
         return work
@@ -459,7 +459,7 @@ class EffectFeed:
     def has_work(self) -> bool:
         """Whether `send` can do something now."""
         sends = self._update is not None or self._pages is not None or self._needs_update
-        return bool(self._gatherings) or self._can_scan or (sends and not self._connection.full)
+        return bool(self._gatherings) or self._can_scan or (sends and self._has_room())
 
     @property
     def waits_for_entries(self) -> bool:
@@ -632,6 +632,10 @@ class EffectFeed:
         )
 
     # -- what differs for a process with a token (see `token_feed`) ---------------------------------------------------
+
+    def _has_room(self) -> bool:
+        """Whether more may be queued for the process."""
+        return not self._connection.full
 
     def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
         """Limit a test of keys to those that the process may read."""

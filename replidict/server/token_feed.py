@@ -10,6 +10,8 @@ Rules:
    that no program could have encoded is replaced, so that it doesn't reach the log.
 4. All processes of a token share an `Allowance` for what they make the node hold. One that asks for more is
    disconnected. Nothing is given back to the allowance until the process has read the answer.
+5. A full connection may hold several large values. So while a token has `BACKLOGS_MAX` of them, its other processes get
+   no effects. Those that have been full for `STALLED` seconds are then disconnected.
 """
 
 from __future__ import annotations
@@ -62,6 +64,8 @@ BATCHES_MAX = 64
 ITEM_BYTES, DECODED = 2048, 16
 """What a watch, pin or query counts as, and how many times larger a query may be in memory than in its message."""
 
+BACKLOGS_MAX, STALLED = 16, 5.0
+
 NONCE_BYTES = 16
 
 SEARCH_SHARE, SEARCH_BURST = 0.5, 2.0
@@ -72,9 +76,12 @@ this many seconds in a row."""
 class Allowance:
     """How many bytes the processes of one token make a node hold (rule 4)."""
 
-    used = 0
-    searches_paid_at = -inf
-    """When the time that the node has spent on the token's ranges is within `SEARCH_SHARE` again."""
+    def __init__(self) -> None:
+        self.used = 0
+        self.searches_paid_at = -inf
+        """When the time that the node has spent on the token's ranges is within `SEARCH_SHARE` again."""
+        self.backlogs: dict[FrameConnection, float] = {}
+        """The connections that may still be full, each with the time at which it became so (rule 5)."""
 
 
 class TokenFeed(EffectFeed):
@@ -116,6 +123,34 @@ class TokenFeed(EffectFeed):
         text = f"the token {self._access.name!r} has exceeded a limit: {why}"
         self._node.log_refusal(self._access.name, text)
         return WireError("protocol", text)
+
+    @override
+    def _has_room(self) -> bool:
+        """Enforce rule 5."""
+        if self._connection.full or self._connection.dead:
+            return False
+        backlogs = self._allowance.backlogs
+        if len(backlogs) >= BACKLOGS_MAX:
+            for connection, since in [*backlogs.items()]:
+                if connection.full and not connection.dead and self._node.engine.clock() >= since + STALLED:
+                    self._too_much("a process doesn't read, and holds up the token's other processes")
+                    connection.close()
+                if connection.dead or not connection.full:
+                    del backlogs[connection]
+        return len(backlogs) < BACKLOGS_MAX
+
+    @override
+    def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
+        sent = super()._send_chunk(stream)
+        if self._connection.full:
+            self._allowance.backlogs[self._connection] = self._node.engine.clock()
+        return sent
+
+    @property
+    @override
+    def waits_for_entries(self) -> bool:
+        """Nothing calls `wake` when another connection of the token has room again."""
+        return super().waits_for_entries or len(self._allowance.backlogs) >= BACKLOGS_MAX
 
     # -- messages from the process ------------------------------------------------------------------------------------
 
@@ -163,6 +198,7 @@ class TokenFeed(EffectFeed):
     @override
     def end(self) -> None:
         super().end()
+        self._allowance.backlogs.pop(self._connection, None)
         for name in [*self._charges]:
             self._refund(name)
 
@@ -177,7 +213,7 @@ class TokenFeed(EffectFeed):
             name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
             # Each write may bring a second operation with it (see `Write.before`).
-            work = accumulate(map(work_of, command.operations))
+            work = accumulate(map(work_of, paced(command.operations)))
             if any(so_far > 2 * BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):

@@ -292,6 +292,18 @@ def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, cap
         assert d.increment("own/n") == 1
 
 
+def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeypatch, caplog):
+    """Each holds large values in the node's memory. One that stalls makes way for the token's other processes."""
+    monkeypatch.setattr(token_feed, "BACKLOGS_MAX", 1)
+    monkeypatch.setattr(token_feed, "STALLED", 0.2)
+    node.update({f"own/{n}": bytes(2**22 - 100) for n in range(8)})
+    with holder_of(node, token) as stalled:
+        stalled.send(msg.Connect(msg.VERSION, "0.5.0", "", 0, False, 0.0, 5, None, EVERYTHING))
+        with connect(node, token, copy=False, timeout=60) as d:
+            wait_until(lambda: d.increment("own/n") and "a process doesn't read" in caplog.text, "it is disconnected")
+            assert stalled.until(lambda: False) is None and d.increment("own/n")
+
+
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
 def test_random_messages(node, token, seed, caplog):
     """Whatever a holder sends, the node lives, nothing outside changes, and no hidden byte comes back."""

@@ -97,7 +97,7 @@ def work_of(operation: Part) -> int:
 
 def count_keys(keys: Collection[bytes]) -> int:
     """Count encoded keys. A long key that is not a str counts as several, because Python code has to take it apart."""
-    return len(keys) + sum(len(key) // 4 for key in keys if len(key) > 32 and key[0] not in _STR_HEADS)
+    return len(keys) + sum(len(key) // 4 for key in paced(keys) if len(key) > 32 and key[0] not in _STR_HEADS)
 
 
 _STR_HEADS = frozenset([*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB])
