@@ -10,7 +10,8 @@ Rules:
    other hosts have failed, too. An address that was only learned from a node may mean something else on this machine,
    as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before.
 5. A refusal of the token stops the copy only if it comes from the cluster that has accepted the process before. Any
-   other node at that address would refuse a valid token, too.
+   other node at that address would refuse a valid token, too. If it shows that its cluster was restored or recovered
+   from that one, rule 4 applies.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Any, Protocol
 
 from replidict.errors import AccessDenied, ReplidictError, SecurityError, StorageError
 from replidict.transport.framing import FrameConnection
+from replidict.transport.proofs import origin_of
 
 NEXT_ATTEMPT_AFTER = 0.4  # how long an attempt to connect runs alone, in seconds
 ATTEMPT_TIMEOUT = 5.0  # seconds
@@ -35,6 +37,7 @@ FOREIGN = (
     "it refuses the token, but belongs to another cluster, or something in between intercepts the connection. If the "
     "cluster was founded again, connect with a new token"
 )
+RESTORED = "the cluster was restored or recovered, and doesn't know this token. Connect again with a new token"
 
 
 class DialedConnection(FrameConnection, Protocol):
@@ -52,7 +55,7 @@ class DialedConnection(FrameConnection, Protocol):
         """Whether both sides have authenticated. Raises `ReplidictError` if that has failed."""
 
     def is_refused_by(self, identity: str) -> bool:
-        """Whether a node of the cluster with this identity has refused the token."""
+        """Whether a node of the cluster with this identity or origin has refused the token."""
 
 
 class Dialer(Protocol):
@@ -174,15 +177,21 @@ class NodeSearch:
                     if now >= host.tried_at + ATTEMPT_TIMEOUT:
                         raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
                 except AccessDenied as error:
-                    if self.identity and connection.is_refused_by(self.identity):
-                        why = str(error).removeprefix("it refuses this process: ")
-                        raise AccessDenied(f"the node {host.address} refuses this process: {why}") from None
-                    self.fail(host, ReplidictError(FOREIGN) if self.identity else error, now)
+                    self.fail(host, self._judge_refusal(host, connection, error), now)
                 except ReplidictError as error:
                     self.fail(host, error, now)
         if self.all_have_failed and (refusal := self._trusted_failure(StorageError)) is not None:
             raise StorageError(f"the node {refusal[0]} refuses this process: {refusal[1]}")
         return None
+
+    def _judge_refusal(self, host: Host, connection: DialedConnection, error: AccessDenied) -> ReplidictError:
+        """Return why a host that refuses the token has failed, or raise `AccessDenied` if that is final (rule 5)."""
+        if not self.identity:
+            return error
+        if connection.is_refused_by(self.identity):
+            why = str(error).removeprefix("it refuses this process: ")
+            raise AccessDenied(f"the node {host.address} refuses this process: {why}") from None
+        return StorageError(RESTORED) if connection.is_refused_by(origin_of(self.identity)) else ReplidictError(FOREIGN)
 
     def _resolve(self, now: float) -> None:
         """Bring the list of hosts up to date. A name keeps its old targets until a lookup succeeds."""

@@ -20,7 +20,7 @@ from replidict.security import Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame
-from replidict.transport.proofs import Side, sides_of, token_refusal_mac, transcript_of
+from replidict.transport.proofs import Side, origin_of, sides_of, token_refusal_mac, transcript_of
 from replidict.version import OLDEST, THIS, Release
 
 if TYPE_CHECKING:
@@ -105,9 +105,10 @@ class DuplicateRefused(Refused, frozen=True, tag=4):
 
 class TokenRefused(Refused, frozen=True, tag=5):
     """Says that the sender's cluster doesn't know the token. It stops a program only if `mac` shows that this is the
-    program's own cluster."""
+    program's own cluster, or `origin_mac` that it was restored or recovered from that."""
 
     mac: _Bytes
+    origin_mac: _Bytes
 
 
 decode_preamble: Callable[[bytearray], Preamble | Refused] = msgspec.msgpack.Decoder(
@@ -299,7 +300,7 @@ class WireSession:
         self._me, self._security, self._called = me, security, called
         self._keys, self._certificate = keys, certificate
         self._verifier = b""  # that of the peer's token
-        self._refusal_mac = b""  # that of the peer's `TokenRefused`
+        self._refusal_macs: tuple[bytes, ...] = ()  # those of the peer's `TokenRefused`
         self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
         self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
@@ -549,15 +550,15 @@ class WireSession:
             if isinstance(message, DuplicateRefused) and self._is_authentic(message):
                 code = "duplicate"
             if isinstance(message, TokenRefused):
-                self._refusal_mac = message.mac
+                self._refusal_macs = message.mac, message.origin_mac
             if code == "mode" and self._security.token is not None:  # later releases take a token in every mode
                 raise WireError(code, _NO_TOKENS)
             raise WireError(code, printable(message.text), by_peer=True)
         return message
 
     def is_refused_by(self, identity: str) -> bool:
-        """Whether a node of the cluster with this identity has refused this side's token."""
-        return hmac.compare_digest(self._refusal_mac, token_refusal_mac(identity, self._hello))
+        """Whether a node of the cluster with this identity or origin has refused this side's token."""
+        return any(hmac.compare_digest(mac, token_refusal_mac(identity, self._hello)) for mac in self._refusal_macs)
 
     def _is_authentic(self, refusal: DuplicateRefused) -> bool:
         """Whether a refusal comes from a node of this cluster. With TLS, the peer's certificate has been checked by the
@@ -701,7 +702,8 @@ class WireSession:
 
     def token_refusal(self, text: str, identity: str) -> WireError:
         """Like `refusal`, for a token that the cluster with this identity doesn't know."""
-        return self._end_with(TokenRefused("token", text, token_refusal_mac(identity, self._peers_hello)))
+        mac, origin_mac = (token_refusal_mac(each, self._peers_hello) for each in (identity, origin_of(identity)))
+        return self._end_with(TokenRefused("token", text, mac, origin_mac))
 
     def _end_with(self, refusal: Refused) -> WireError:
         self.output.append(self.seal(frame(encode(refusal))))

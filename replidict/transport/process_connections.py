@@ -96,7 +96,7 @@ class OutgoingConnection(ProcessConnection):
         return True
 
     def is_refused_by(self, identity: str) -> bool:
-        """Whether a node of the cluster with this identity has refused the token."""
+        """Whether a node of the cluster with this identity or origin has refused the token."""
         return self._connection.session.is_refused_by(identity)
 
 

@@ -58,6 +58,11 @@ def token_refusal_mac(identity: str, hello: bytes) -> bytes:
     return hmac.digest(identity.encode(), b"replidict token refusal " + hello, "sha256")
 
 
+def origin_of(identity: str) -> str:
+    """Return the part of a cluster's identity that `restore` and `recover` keep."""
+    return identity.rpartition(" ")[2]
+
+
 def hkdf(key: bytes, salt: bytes, info: bytes) -> bytes:
     """Derive a key of 32 bytes from `key` (RFC 5869 with SHA-256: extract, then expand)."""
     extracted = hmac.digest(salt, key, "sha256")

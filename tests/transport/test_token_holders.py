@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError
+from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.client import Client
 from replidict.security import Security, security_for
 from replidict.testing.cluster import free_addresses
@@ -259,6 +259,21 @@ def test_only_its_own_cluster_stops_a_program(tmp_path):
         with node("own"):
             wait_until(lambda: stopped, "the program stops")
     assert isinstance(stopped[0], AccessDenied) and "was revoked" in str(stopped[0])
+
+
+def test_a_restored_cluster_stops_a_program_whose_token_it_lacks(tmp_path):
+    """The backup is older than the token. The program must not go on showing its copy from before the restore."""
+    [address] = free_addresses(1)
+    with ExitStack() as stack:
+        with ReplicatedDict(tmp_path / "own", address=address, options=QUICK, timeout=60) as own:
+            own.create_token("older", write=["k"])
+            own.backup(tmp_path / "backup")
+            token, stopped = own.create_token("program", write=["k"]), []
+            stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60)).on_stop(stopped.append)
+        ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored", address)
+        with ReplicatedDict(tmp_path / "restored", address=address, options=QUICK, timeout=60):
+            wait_until(lambda: stopped, "the program stops")
+    assert isinstance(stopped[0], StorageError) and "was restored" in str(stopped[0])
 
 
 def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
