@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore
 from replidict.api.views import contents
-from replidict.archive.replay import KeyHistory, Progress, Replay, check_when, no_progress, reading, state_at
+from replidict.archive.replay import KeyHistory, Replay, check_when, reading, state_at
 from replidict.archive.urls import place_at
 from replidict.errors import brief
 from replidict.machine.codec import DEFAULT_CODEC, Codec, value_of
@@ -21,6 +21,7 @@ from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
 from replidict.operations.arguments import warn_caller
 from replidict.operations.revert import Reverting
+from replidict.runtime.progress import Progress, no_progress
 
 
 class Version(NamedTuple):

@@ -26,7 +26,6 @@ from replidict.api.transaction import Transaction, check_page, conflict
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
-from replidict.archive.replay import no_progress
 from replidict.archive.restoring import restore
 from replidict.archive.urls import upload_location
 from replidict.copy.effects import Row
@@ -75,6 +74,7 @@ from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
+from replidict.runtime.progress import no_progress
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner

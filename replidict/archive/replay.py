@@ -34,21 +34,16 @@ from replidict.machine.outcomes import Changes, Item
 from replidict.machine.queue_operations import adopt_new
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.progress import Progress, no_progress, share_of
 
 T = TypeVar("T")
 
 When: TypeAlias = int | dt.datetime | None
-Progress: TypeAlias = Callable[[float], None]
-"""Is called with the fraction of the work that is done."""
 
 TRIES = 5
 """How often a read begins if files vanish under it, because they are being merged or pruned."""
 
 _NEVER = sys.maxsize
-
-
-def no_progress(done: float) -> None:
-    """The default `Progress`."""
 
 
 def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
@@ -80,13 +75,16 @@ class _NoDigest(StateDigest):
 class Replay(StateMachine):
     """A state machine that starts from a snapshot, and can stop at any revision."""
 
-    def __init__(self, source: Contents, base: SnapshotFile, codec: Codec, limit: int = _NEVER) -> None:
+    def __init__(
+        self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress = no_progress, limit: int = _NEVER
+    ) -> None:
         """`limit` is the last revision to be made. Raises `StorageError` if the snapshot can't be read."""
         self._limit, self._revision = limit, 0
         super().__init__(codec, _NEVER)
-        self._source = source
+        loaded = 0 if base is BEGINNING else 0.5
+        self._source, self._report = source, share_of(progress, loaded, 1)
         try:
-            state, self.term = source.load(base)
+            state, self.term = source.load(base, share_of(progress, 0, loaded))
         except StorageError as error:
             raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
         self.load(state)
@@ -122,7 +120,7 @@ class Replay(StateMachine):
             raise _AtLimit  # it forgets the job before it raises the revision
         return super()._perform(operation, checks)
 
-    def run(self, last: int, progress: Progress, after_entry: Callable[[], None] | None = None) -> None:
+    def run(self, last: int, after_entry: Callable[[], None] | None = None) -> None:
         """Apply the log up to the index `last`, or until the last revision is complete. Raises `StorageError`."""
         first = self.applied_index
         with suppress(_AtLimit):
@@ -133,13 +131,13 @@ class Replay(StateMachine):
                         after_entry()
                 self.take_changes()
                 self.take_events()
-                progress((self.applied_index - first) / (last - first))
+                self._report((self.applied_index - first) / (last - first))
         if self.coordination.queues.series:
             adopt_new(self, self._changes.rows)  # an interrupted batch has not got to this
         self.settled = self._revision
         self.take_changes()
         self.take_events()
-        progress(1.0)
+        self._report(1.0)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:
@@ -185,8 +183,8 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
         base = next((file for file in reversed(source.snapshots) if file.revision <= when), None)
         if base is None:
             _lost(source, codec, f"revision {when}")
-        replay = Replay(source, base, codec, when)
-        replay.run(source.reach(base.index), progress)
+        replay = Replay(source, base, codec, progress, when)
+        replay.run(source.reach(base.index))
         if replay.revision < when:
             _lost(source, codec, f"revision {when}", replay)
         return replay
@@ -194,11 +192,11 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
     index = source.last_index if when is None else _index_at(source, when.timestamp())
     base = next((file for file in reversed(source.snapshots) if index is not None and file.index <= index), None)
     if index is None or base is None or source.reach(base.index) < index:
-        if when is not None and not any(file.time for file in source.segments):
+        if when is not None and source.segments and not any(file.time for file in source.segments):
             what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
         _lost(source, codec, what)
-    replay = Replay(source, base, codec)
-    replay.run(index, progress)
+    replay = Replay(source, base, codec, progress)
+    replay.run(index)
     return replay
 
 
@@ -245,7 +243,7 @@ def _lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None
         elif last > files[-1].index:
             with suppress(StorageError):
                 replay = Replay(source, files[-1], codec)
-                replay.run(last, no_progress)
+                replay.run(last)
                 current = replay.revision
         has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
     text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
@@ -303,18 +301,21 @@ class KeyHistory:
         """Says where changes may be missing."""
         self._key = key
         self._item: Item | None = None
-        reached = -1
+        bases: list[SnapshotFile] = []  # the first snapshot after each gap
         for base in source.snapshots:
-            if base.index > reached:
-                if reached >= 0:
-                    self.gaps += _gap_after(source, reached)
-                reached = self._follow(source, base, codec, progress)
+            if not bases or base.index > source.reach(bases[-1].index):
+                bases.append(base)
+        reached = -1
+        for done, base in enumerate(bases):
+            if done:
+                self.gaps += _gap_after(source, reached)
+            reached = self._follow(source, base, codec, share_of(progress, done / len(bases), (done + 1) / len(bases)))
         if reached < source.last_index:
             _lost(source, codec, "the latest changes")
 
     def _follow(self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress) -> int:
         """Add the changes from a snapshot up to the next gap. Returns the last index before that."""
-        self._replay = replay = Replay(source, base, codec)
+        self._replay = replay = Replay(source, base, codec, progress)
         self.is_fully_labelled = replay.is_fully_labelled
         item, last = replay.items.get(self._key), source.reach(base.index)
         if item is not None and item != self._item:
@@ -322,7 +323,7 @@ class KeyHistory:
         elif item is None and self._item is not None:
             self.versions.append(StoredVersion(replay.revision, None, "delete", None))
         self._item = item
-        replay.run(last, progress, self._note_entry)
+        replay.run(last, self._note_entry)
         return last
 
     def _note_entry(self) -> None:

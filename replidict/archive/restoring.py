@@ -8,9 +8,10 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from replidict.archive.replay import Progress, Replay, When, check_when, no_progress, reading, state_at
+from replidict.archive.replay import Replay, When, check_when, reading, state_at
 from replidict.archive.sources import backup_at
 from replidict.machine.codec import Codec
+from replidict.runtime.progress import Progress, no_progress, share_of
 from replidict.storage import schema, snapshot
 
 ROWS_AT_ONCE = 10_000
@@ -28,10 +29,10 @@ def restore(
     a backup. Returns that revision. Raises `HistoryLost` or `StorageError`."""
     check_when(when)
     if when is None and (backup := backup_at(location)):
-        return snapshot.restore(backup, path, address)
+        return snapshot.restore(backup, path, address, progress)
     snapshot.refuse_a_node(path)
-    state = reading(location, partial(state_at, when=when, codec=codec, progress=lambda done: progress(done / 2)))
-    snapshot.found_node(path, address, partial(_write, state, lambda done: progress(0.5 + done / 2)))
+    state = reading(location, partial(state_at, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
+    snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)))
     return state.revision
 
 

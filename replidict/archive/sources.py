@@ -30,6 +30,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.paths import FILE_NAME
+from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
 from replidict.storage.database import check_format
 from replidict.storage.directory import FAILURES, check_sqlite
@@ -134,7 +135,7 @@ class Contents:
         """Return the entries of a segment."""
         return read_segment(self.place, file)
 
-    def load(self, file: SnapshotFile) -> Loaded:
+    def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
         """Return the state in a snapshot."""
         if file is BEGINNING:
             return Loaded(LoadedState([], [], index=0, revision=0, next_position=1), 0)
@@ -142,7 +143,7 @@ class Contents:
         try:
             with self.place.local(file.name) as path:
                 try:
-                    found, state = snapshot.load(path)
+                    found, state = snapshot.load(path, progress)
                 except StorageError as error:
                     raise StorageError(str(error).replace(str(path), where, 1)) from error.__cause__
         except OSError as error:
@@ -248,9 +249,9 @@ class _NodeContents(Contents):
         return self._tail if file.name == FILE_NAME else super().read(file)
 
     @override
-    def load(self, file: SnapshotFile) -> Loaded:
+    def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
         if file.name != FILE_NAME:
-            return super().load(file)
+            return super().load(file, progress)
         table, self._table = self._table, None  # a replay changes the state, so it can be used only once
         if table is None:
             raise StorageError(f"{self._path / FILE_NAME} has been read already")

@@ -20,6 +20,7 @@ from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
 from replidict.machine.queues import Series
 from replidict.machine.state_machine import LoadedState
+from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import directory, schema
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
 from replidict.storage.large_values import state_rows
@@ -172,9 +173,9 @@ def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator
         db.set_progress_handler(None, 0)
 
 
-def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
+def check(path: Path, look_up: LookUp = nothing, progress: Progress = no_progress) -> Snapshot:
     """Read and check a whole snapshot. Raises `StorageError` if the file is damaged or is not a snapshot."""
-    return _read(path, partial(check_rows, look_up=look_up), look_up)[0]
+    return _read(path, partial(check_rows, look_up=look_up, progress=progress), look_up)[0]
 
 
 def describe(path: Path) -> Snapshot:
@@ -182,9 +183,9 @@ def describe(path: Path) -> Snapshot:
     return _read(path, lambda db, applied: None)[0]
 
 
-def load(path: Path) -> tuple[Snapshot, LoadedState]:
+def load(path: Path, progress: Progress = no_progress) -> tuple[Snapshot, LoadedState]:
     """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
-    return _read(path, load_state)
+    return _read(path, lambda db, applied: load_state(db, applied, progress))
 
 
 def _read(
@@ -233,11 +234,11 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
     return metadata
 
 
-def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> None:
+def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progress: Progress = no_progress) -> None:
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
     keys = hashes = 0
-    for keys, row in enumerate(key_rows(db), 1):
+    for keys, row in enumerate(reported(key_rows(db), applied.rows, progress), 1):
         if applied.digest:
             hashes += digest.row_hash(*row)
         if keys % CHECK_ROWS == 0:
@@ -265,12 +266,12 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> Non
 #    ones since the backup. Otherwise, for example, an ETag from the old cluster could match a different value here.
 
 
-def restore(backup: Path, path: Path, address: str) -> int:
+def restore(backup: Path, path: Path, address: str, progress: Progress = no_progress) -> int:
     """Create a new node from a backup, and return the backup's revision. `path` is the new node's directory, and
     `address` is its address. Raises `StorageError` if the backup can't be used, or if the directory already contains a
     node."""
     check_sqlite()
-    held = check(backup)
+    held = check(backup, progress=share_of(progress, 0, 0.8))
     if held.origin is None:
         raise StorageError(f"{backup}: not a backup, but a snapshot that one node was sending to another")
 
@@ -283,6 +284,7 @@ def restore(backup: Path, path: Path, address: str) -> int:
         return applied
 
     found_node(path, address, copy_rows)
+    progress(1.0)
     return held.revision
 
 

@@ -17,6 +17,7 @@ from replidict.machine.codec import encode_large
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import LoadedState
 from replidict.runtime.long_work import free, keep_alive, paced
+from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.schema import Damage, FileFormat, checked, named_row_crc, put, session_crc, state_crc
@@ -353,12 +354,12 @@ def _pages(changes: Changes) -> set[int]:
 # Loads the state from the tables of a node's file or a snapshot, and verifies the checksums, row counts and digest.
 
 
-def load_state(db: sqlite3.Connection, applied: schema.Applied) -> LoadedState:
+def load_state(db: sqlite3.Connection, applied: schema.Applied, progress: Progress = no_progress) -> LoadedState:
     """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match
     `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
     try:
         state = LoadedState(
-            key_rows(db),
+            reported(key_rows(db), applied.rows, progress),
             session_rows(db),
             index=applied.index,
             revision=applied.revision,

@@ -1,6 +1,7 @@
 """`revert` and `restore` bring back an earlier state."""
 
 import asyncio
+import datetime as dt
 import threading
 import time
 from types import SimpleNamespace
@@ -10,7 +11,10 @@ import pytest
 from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
+from replidict.archive import restoring
+from replidict.machine.codec import DEFAULT_CODEC
 from replidict.operations.revert import Reverting
+from replidict.options import NO_NETWORK
 from tests.support.clusters import QUICK, alone, standing_still
 
 
@@ -179,3 +183,25 @@ def test_a_cancelled_revert_stops(d, now, monkeypatch):
     monkeypatch.setattr(Reverting, "_write_part", slow)
     asyncio.run(cancel())
     assert len(d) <= 1
+
+
+@pytest.mark.parametrize("task", ["at", "history", "restore"])
+def test_reading_a_snapshot_shows_progress(d, tmp_path, monkeypatch, task):
+    """With many keys, that is most of the work."""
+    monkeypatch.setattr("replidict.runtime.progress.REPORT_EVERY", 2)
+    d.set_many(dict.fromkeys(range(10)))
+    backup, shown = tmp_path / "backup", []
+    d.backup(backup)
+    if task == "restore":
+        restoring.restore(backup, tmp_path / "new", NO_NETWORK, None, DEFAULT_CODEC, shown.append)
+    else:
+        getattr(Archive(backup), task)(d.revision, progress=shown.append)
+    assert shown == sorted(shown) and len(set(shown)) > 5 and shown[-1] == 1
+
+
+def test_a_time_before_a_backup_is_not_blamed_on_the_feature_level(d, tmp_path):
+    """An archive without a log has no writes that could lack a time."""
+    d["k"] = 1
+    d.backup(tmp_path / "backup")
+    with pytest.raises(HistoryLost, match=r"the state at 2000-01-01 00:00:00\+00:00\. It has"):
+        Archive(tmp_path / "backup").at(dt.datetime(2000, 1, 1, tzinfo=dt.UTC))
