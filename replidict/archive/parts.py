@@ -4,8 +4,9 @@ Rules:
 
 1. A part is named by its number, the cluster's random identity, and its id. `restore` and `recover` keep the identity,
    and renew the id. A cluster that is founded again at the same addresses may have the same id, but not the identity.
-2. Readers get the latest part, unless it has a *rival*: a part that was still written when the latest had begun. Then
-   two clusters have used the archive at once, such as a running one and a trial copy, and only a person can choose.
+2. Readers get the latest part. They are warned of its *rivals*: parts that were still written when it had begun. The
+   latest part may then be that of a trial copy, but it is more often that of a successor, and both look the same.
+   Only if two parts have the highest number, none is the latest, and a person must choose.
 3. A folder counts only once it has a complete file.
 """
 
@@ -65,27 +66,15 @@ def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
 
 
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:
-    """Return the latest part and its rivals, or nothing if it has none (rule 2)."""
-    if not parts:
-        return []
-    *earlier, latest = parts
-    found = [part for part in earlier if part.number == latest.number or outlives(parts[part].written, parts[latest])]
-    return [*found, latest] if found else []
+    """Return the rivals of the last of these parts (rule 2). The time of a segment is rounded up."""
+    *earlier, last = parts
+    return [part for part in earlier if part.number == last.number or parts[part].written >= parts[last].began + 2]
 
 
-def outlives(seconds: float, latest: PartContent) -> bool:
-    """Whether a file with this time makes its part a rival. The time of a segment is rounded up."""
-    return seconds >= latest.began + 2
-
-
-def describe_rivals(archive: ArchivePlace, parts: dict[Part, PartContent]) -> str:
-    """Return what to do about the `rivals` among these parts."""
-    times = {part: dt.datetime.fromtimestamp(parts[part].written, dt.UTC) for part in rivals(parts)}
-    listed = ", ".join(f"{archive.sub(part.name)} (last written at {time})" for part, time in times.items())
-    return (
-        "several clusters have uploaded to this archive at the same time, such as a running one and a trial copy: "
-        f"{listed}. To read or restore one, give its folder. To settle it, stop the others and move their folders away"
-    )
+def describe_parts(archive: ArchivePlace, parts: dict[Part, PartContent], chosen: list[Part]) -> str:
+    """Return the folders of the chosen parts, and when each was last written."""
+    times = {part: dt.datetime.fromtimestamp(parts[part].written, dt.UTC) for part in chosen}
+    return ", ".join(f"{archive.sub(part.name)} (last written at {time})" for part, time in times.items())
 
 
 def restore_advice(archive: ArchivePlace) -> str:

@@ -22,13 +22,14 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.archive.parts import describe_rivals, parts_of, rivals
+from replidict.archive.parts import describe_parts, parts_of, rivals
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
@@ -37,6 +38,8 @@ from replidict.storage.directory import FAILURES, check_sqlite
 from replidict.storage.log import log_rows
 from replidict.storage.offline import readable
 from replidict.storage.state_table import load_state
+
+logger = Logger(__name__)
 
 BEGINNING = SnapshotFile("", 0, 0, 0)
 """Stands for the empty state before the first log entry."""
@@ -77,9 +80,18 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
     """Read the latest part of an archive that members upload to. `place` may also be one of its parts."""
     if not (parts := parts_of(place)):
         return Contents(place)
-    if rivals(parts):
-        raise StorageError(f"{place}: {describe_rivals(place, parts)}")
     *earlier, latest = parts
+    if len(tied := [part for part in parts if part.number == latest.number]) > 1:
+        raise StorageError(
+            f"{place}: several clusters have begun a part at once, so none is the latest: "
+            f"{describe_parts(place, parts, tied)}. Give the right one's folder, or move the others away"
+        )
+    if found := rivals(parts):
+        logger.warning(
+            "reading the latest part, %s, although an earlier cluster kept uploading after it had begun: %s. If the "
+            "latest part is only that of a trial copy, give the earlier one's folder instead",
+            describe_parts(place, parts, [latest]), describe_parts(place, parts, found),
+        )  # fmt: skip
     source = Contents(place.sub(latest.name), parts[latest].files)
     source.earlier = [place.sub(part.name) for part in earlier]
     return source

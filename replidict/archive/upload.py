@@ -11,8 +11,6 @@ Rules:
 5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
 6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's
    clock may be wrong, so the storage's own clock must agree: it has seen that much time pass until the latest upload.
-7. A cluster that outlives the beginning of a later part writes a file even if it is idle, so that readers don't take
-   that part for its successor (see `parts`).
 """
 
 from __future__ import annotations
@@ -20,22 +18,13 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from replidict.archive.files import Files, SegmentFile, encode_segment, listing, snapshot_name
-from replidict.archive.parts import (
-    ID_LENGTH,
-    Part,
-    PartContent,
-    describe_rivals,
-    outlives,
-    parts_of,
-    restore_advice,
-    rivals,
-)
+from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of, restore_advice
 from replidict.archive.places import UNFINISHED, ArchivePlace
 from replidict.errors import ClosedError, ReplidictError, StorageError
 from replidict.options import MiB, Options
@@ -114,8 +103,7 @@ class Uploader:
         self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
         self._snapshot_not_before = -inf  # for one that is merely due
         self._rests_until = -inf  # for any, after one was made in vain
-        self._rivals: list[Part] = []
-        self._is_eclipsed = False  # whether readers would get a later part
+        self._later: list[Part] = []  # other clusters' parts that are not older than this one's
         self._request_times = (inf, 0.0)  # when the present request began, and how long it may take
         self._is_stopped = False
         self.gap = 0
@@ -177,10 +165,13 @@ class Uploader:
             )
         if own is None or not self._continues(parts[own].files):
             own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
-        if self._rivals != (found := rivals(parts)) and found:
-            logger.error("%s: %s. This cluster's part is %s", self, describe_rivals(self._archive, parts), own.name)
-        self._rivals, latest = found, max([*parts, own])
-        self._is_eclipsed = own != latest and own not in found and outlives(self._now(), parts[latest])
+        later = [part for part in parts if part != own and part.number >= own.number]
+        if later and later != self._later:
+            logger.error(
+                "%s: another cluster has begun the part %s, so readers no longer get this cluster's part %s. If that "
+                "is only a trial copy, stop it and delete its part", self, later[-1].name, own.name,
+            )  # fmt: skip
+        self._later = later
         names, self._files = parts.get(own, PartContent([], Files([], [])))
         self._end = _end_of(self._files)
         base = self._files.snapshots[-1].index if self._files.snapshots else 0
@@ -331,11 +322,6 @@ class Uploader:
             if not self._end or self._end < before or not self._is_whole:
                 self.upload(self._origin.facts().applied, in_a_hurry=True)
             self._fill_gaps()
-            if self._is_eclipsed:
-                with suppress(ReplidictError):  # a member that has come back alone is no cluster
-                    self._origin.catch_up()
-                    self._upload_snapshot()
-                    self.tidy_at = clock()
         finally:
             self._prune(part, names)  # the archive may have failed because it is full
 

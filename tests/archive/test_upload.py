@@ -6,7 +6,6 @@ from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -284,31 +283,21 @@ def read_part(archive, monkeypatch):
     return int(sources.open_source("memory").name.removeprefix("memory/")[:4])
 
 
-@pytest.mark.parametrize("old_cluster", ["writes", "is idle", "has no quorum"])
-def test_readers_do_not_take_a_trial_copy_for_the_successor(archive, node, monkeypatch, caplog, old_cluster):
-    """They name both parts instead, until one of them is restored."""
+@pytest.mark.parametrize("old_cluster", ["writes", "is idle"])
+def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, monkeypatch, caplog, old_cluster):
+    """The old cluster logs that. If it has uploaded since, readers are warned, because the new one may be a trial."""
     running = node.uploader(archive)
     running.upload(node.write(2))
-    trial = Node(node.identity, "2" * 32, node.log, revision=10**15)
-    trial.uploader(archive).upload(trial.write(seconds=0))
-    assert read_part(archive, monkeypatch) == 2
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.uploader(archive).upload(restored.write(seconds=0))
     if old_cluster == "writes":
         running.upload(node.write())
-    elif old_cluster == "has no quorum":
-        node.catch_up = Mock(side_effect=ReplidictError("there is no leader"))
+    before = dict(archive.files)
+    for _ in range(2):
         running.tidy()
-        assert read_part(archive, monkeypatch) == 2
-        return
-    else:
-        running.tidy()
-    with pytest.raises(StorageError, match=r"at the same time.*memory/0001-.*memory/0002-"):
-        read_part(archive, monkeypatch)
-    running.tidy()
-    assert "This cluster's part is 0001-" in caplog.text
-    restored = Node(node.identity, "3" * 32, node.log, revision=2 * 10**15)
-    restored.time = node.time
-    restored.uploader(archive).upload(restored.write())
-    assert read_part(archive, monkeypatch) == 3
+    assert archive.files == before and caplog.text.count("no longer get this cluster's part 0001-") == 1
+    assert read_part(archive, monkeypatch) == 2
+    assert ("had begun: memory/0001-" in caplog.text) == (old_cluster == "writes")
 
 
 def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
