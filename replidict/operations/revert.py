@@ -83,9 +83,10 @@ class Reverting:
     def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
         """Find the keys that differ."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
-        prefix, leases, now = self._keyspace.prefix, self._past.coordination.leases, self._past_now()
+        prefix, leases = self._keyspace.prefix, self._past.coordination.leases
         rows = (yield from asking(waiter, self._keyspace.query_for_all(), seconds, linearizable=True)).rows
         present: dict[Hashable, Row] = dict(zip(canonical_keys([row.key for row in rows]), rows, strict=True))
+        now = self._past_now()  # both clocks are read at one moment, however long the query took
         writes, deletes, ahead = [], [], waiter.copy.cluster_clock.now() - now
         for key, item in self._past.items.items():
             if prefix and not (type(key) is str and key.startswith(prefix)):

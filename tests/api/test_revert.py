@@ -13,7 +13,7 @@ from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from replidict.archive import restoring
 from replidict.machine.codec import DEFAULT_CODEC
-from replidict.operations.revert import Reverting
+from replidict.operations.revert import Reverting, asking
 from replidict.options import NO_NETWORK
 from tests.support.clusters import QUICK, alone, standing_still
 
@@ -131,6 +131,27 @@ def test_a_deadline_that_was_moved_is_reverted(d, now):
     d.expire("shortened", 600)
     d.expire("extended", 86400)
     assert d.revert(past) == (0, 2, 0) and all(3000 < d.ttl(key) < 3700 for key in d)
+
+
+def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
+    """Here, reading the present keys takes ten minutes by both clocks. An earlier revert has set the deadline."""
+    d.set("same", 1, ttl=3600)
+    plan, passed = reverting(core_of(d), now()), []
+    d.expire("same", 3601)
+    monkeypatch.setattr("replidict.operations.revert.SLACK_MS", 120_000)
+    past_now = plan._past_now
+    monkeypatch.setattr(plan, "_past_now", lambda: past_now() + sum(passed))
+
+    def compare(waiter, seconds):
+        def slowly(_, *arguments, **how):
+            passed.append(600_000)
+            return asking(waiter, *arguments, **how)
+
+        monkeypatch.setattr("replidict.operations.revert.asking", slowly)
+        later = SimpleNamespace(now=lambda: waiter.copy.cluster_clock.now() + sum(passed))
+        return plan.compare(SimpleNamespace(copy=SimpleNamespace(cluster_clock=later)), seconds)
+
+    assert core_of(d).run(compare, 60) == (0, 0, 0)
 
 
 def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatch):
