@@ -114,9 +114,12 @@ class _FileSystem:
                 self._opened = files, root.rstrip("/")
             yield self._opened
             if self.protocol in S3 and not threading.main_thread().is_alive():
+                import asyncio
+
                 # s3fs closes its connections at exit, but before the last upload, which opens them again.
+                # Its `close_session` waits for only 0.1 s, so the next request could get a half-closed session.
                 files = self._opened[0]
-                files.close_session(files.loop, files.s3)
+                asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             kind, text = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError, describe_error(error)

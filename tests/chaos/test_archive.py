@@ -21,7 +21,8 @@ from tests.support.serving import Serve, all_closed, code, run, status
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
 LEFT_OPEN = """
-import sys, time, replidict
+import sys, time, replidict.node.archiving
+replidict.node.archiving.FINISH_WITHIN = 60
 d = replidict.ReplicatedDict(sys.argv[1], archive=sys.argv[2])
 while d.status().archive_lag:
     time.sleep(0.01)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 import shutil
 import sys
 import threading
@@ -28,6 +29,12 @@ from tests.support.internals import runner_of
 
 OFTEN = Options(archive_interval=0.05, election_timeout=3.0)
 RARELY = replace(OFTEN, archive_interval=1000)
+
+
+@pytest.fixture(autouse=True)
+def closing_waits(monkeypatch):
+    """A busy machine may need more than a few seconds for the last upload."""
+    monkeypatch.setattr(archiving, "FINISH_WITHIN", 60.0)
 
 
 @pytest.fixture
@@ -117,7 +124,7 @@ def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
 @pytest.mark.parametrize("fault", ["full", "hanging"])
 def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatch, caplog, fault):
     """It is logged, the lag grows on every member, and the upload catches up without a gap."""
-    monkeypatch.setattr(archiving, "LATE_AFTER", 0.1)
+    monkeypatch.setattr(archiving, "LATE_AFTER", 10**6)  # a warning about a slow start would hold back the next one
     with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
         uploaded(*nodes)
         term = nodes[0].status().term
@@ -126,6 +133,7 @@ def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatc
         else:
             weather.answers.clear()
         count(nodes[0], 20)
+        monkeypatch.setattr(archiving, "LATE_AFTER", 0.1)
         wait_until(lambda: all(node.status().archive_lag > 0.3 for node in nodes), "the lag has grown")
         wait_until(lambda: ("No space left" if fault == "full" else "slow or hangs") in caplog.text, "it is logged")
         registry = CollectorRegistry()
@@ -289,8 +297,10 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
     with ReplicatedDict(tmp_path / "second", address=addresses[1], **how) as second:
         with ReplicatedDict(tmp_path / "empty", address=addresses[0], **how) as first:
             for node in (first, second):
-                wait_until(lambda node=node: "has data" in node.status().waiting_for, "it names the archive")
-            assert "replidict restore" in first.status().waiting_for
+                wait_until(
+                    lambda node=node: re.search("has data.*replidict restore", node.status().waiting_for or ""),
+                    "it names the archive",
+                )
         ReplicatedDict.restore(lost, tmp_path / "first", address=addresses[0])
         with ReplicatedDict(tmp_path / "first", address=addresses[0], **how):
             assert second.increment("n", timeout=60) == 3
