@@ -7,6 +7,7 @@ import logging
 import shlex
 import subprocess
 import sys
+from base64 import b64encode
 from typing import NamedTuple
 
 import click
@@ -14,6 +15,7 @@ import psutil
 import pytest
 
 from replidict.command.main import main
+from replidict.token_keys import parse_token
 from tests.support.clusters import wait_until
 from tests.support.command import out, run
 from tests.support.serving import COMMAND, environment
@@ -179,6 +181,9 @@ def test_no_token_is_shown(both, tmp_path, caplog):
     secret, backup = token[-64:-2], (tmp_path / "backup").read_bytes()
     assert secret not in "".join([*texts, caplog.text, *(done.output for done in failed)])
     assert secret.encode() not in backup and bytes.fromhex(secret) not in backup
+    parsed = parse_token(token)
+    for part in (parsed.id, parsed.verifier[:12].hex(), b64encode(parsed.verifier[:12]).decode()):
+        assert part not in texts[0], "an export has nothing of the token's record"
 
 
 @pytest.mark.slow

@@ -277,7 +277,7 @@ def test_a_node_process_gets_all_secrets(tmp_path):
 
 def test_three_rolling_restarts_change_the_secret(tmp_path):
     """A program that writes all the time gets no error, and each write is applied once. Then the old secret is
-    refused."""
+    refused. A program with a token stays connected throughout."""
     addresses, stop = free_addresses(3), threading.Event()
 
     def open_node(number, secret):
@@ -295,10 +295,15 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
             assert nodes[number].wait_ready(60)
             written = d.get("count", 0)
             wait_until(lambda: writing.done() or d.get("count", 0) > written, "writes go on")  # noqa: B023
+            assert holder.increment("own/count") == next(restarts)
 
     with ExitStack() as stack:
         nodes = [open_node(number, OLD) for number in range(3)]
         stack.callback(lambda: [node.close() for node in nodes])
+        token, restarts = nodes[0].create_token("app", write="own/"), iter(range(1, 10))
+        for node in nodes:
+            node.barrier()
+        holder = stack.enter_context(ReplicatedDict.connect(addresses, token=token, timeout=60))
         for secret, steps in ((OLD, ([OLD, NEW], [NEW, OLD])), (NEW, (NEW,))):
             with ReplicatedDict.connect(addresses, secret=secret, timeout=60) as d, ThreadPoolExecutor(1) as pool:
                 d["count"] = 0
