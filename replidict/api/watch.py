@@ -28,7 +28,7 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.machine.access.rights import Touch
+from replidict.machine.access.touches import key_touch
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.operations.arguments import number_of, seconds_of
@@ -406,9 +406,9 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
         return Interest(prefix=prefix), "all keys" if prefix is None else f"keys that begin with {brief(prefix)}"
     if prefix is not None:
         raise ValueError("watch() takes a key or prefix=, not both")
-    full_key = keyspace.full_key(key)  # raises if a sub-dict can't have this key
-    keyspace.check_access(Touch("key", full_key, writes=False))
+    keyspace.full_key(key)  # raises if a sub-dict can't have this key
     encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
+    keyspace.check_access(key_touch(encoded, writes=False))
     return Interest(frozenset((canonical_key(encoded),)), encoded=encoded), f"the key {brief(key)}"
 
 

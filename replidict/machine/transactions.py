@@ -253,7 +253,7 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
     """Return the changes that the writes make, in order, or the key of an increment that fails."""
     steps: list[Step] = []
     so_far: dict[Hashable, bytes | None] = {}
-    for each in op.writes:
+    for each in paced(op.writes):
         if isinstance(each, EntryWrite):
             continue
         expiring = each if isinstance(each, cmd.Expiring) else None

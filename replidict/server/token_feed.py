@@ -17,6 +17,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from decimal import Decimal
 from itertools import accumulate, chain, count
 from math import inf
 from time import thread_time
@@ -39,10 +40,9 @@ from replidict.machine.access.guard import (
 )
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
-from replidict.machine.access.touches import parts_of
+from replidict.machine.access.touches import LONG_KEY, is_slow_key, key_touch, parts_of
 from replidict.machine.codec import LABEL, decode_key, encode_key
 from replidict.machine.decoding import has_more_parts
-from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import BatchApplied, Refusal, SessionOpened
 from replidict.operations.token_answers import answer_for, check_query
 from replidict.options import Options
@@ -63,6 +63,9 @@ BATCHES_MAX = 64
 
 ITEM_BYTES, DECODED = 2048, 16
 """What a watch, pin or query counts as, and how many times larger a query may be in memory than in its message."""
+
+NUMBER_BYTES = 256 * 1024
+"""What a watch or pin counts as if its key is a `Decimal` or a huge int. Any number of those can have the same hash."""
 
 BACKLOGS_MAX, STALLED = 16, 5.0
 
@@ -172,11 +175,22 @@ class TokenFeed(EffectFeed):
             raise ValueError("a key or prefix is too long")
         prefixes = () if self._has_subscribed else self._access.visible(*map(unpack_text, wanted.prefixes))
         self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in prefixes))
-        pins = [(number, key) for number, key in wanted.pins if self._access.may_read(canonical_key(key))]
+        charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
+
+        def may_read(number: int, key: bytes) -> bool:
+            name = (touch := key_touch(key, writes=False)).name
+            if type(name) is Decimal or (type(name) is int and name.bit_length() > 64):
+                charges[number] = NUMBER_BYTES
+            return self._access.allows(touch)
+
+        pins = [pin for pin in paced(wanted.pins) if may_read(*pin)]
+        watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.number, each.key)]
+        self._ask_for("subscribing", sum(charges.values()))  # before the keys are hashed
+        self._refund("subscribing")
         self._has_subscribed = True
-        super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins))
-        for number in (*(number for number, _ in pins), *(each.number for each in wanted.watches)):
-            self._ask_for(number, ITEM_BYTES + 4 * sizes[number])
+        super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches))
+        for number in (*(number for number, _ in pins), *(each.number for each in watches)):
+            self._charge(number, charges[number])
 
     @override
     def ask(self, message: msg.AskQuery) -> None:
@@ -343,6 +357,8 @@ def check_encoded(operation: cmd.Operation, options: Options) -> None:
     for key in paced(operation.named_keys()):
         if len(key) > options.max_key_bytes:
             raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")
+        if is_slow_key(key):
+            raise EncodingError(f"a token may not {LONG_KEY.name}: use a shorter one")
         if not _is_key(key):
             raise EncodingError("these bytes are not a key")
     for part in parts_of(operation):

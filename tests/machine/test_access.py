@@ -97,6 +97,22 @@ def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
     assert refused == "AccessDenied: the token 'app' may not write the key 'flags/b'"
 
 
+def test_a_transaction_is_refused_before_its_keys_are_hashed(machine, monkeypatch):
+    """Thousands of numbers with the same hash would stall every member for minutes, also after a restart."""
+    monkeypatch.delattr(guard.TokenGuard, "_bytes_of_sums")
+    increments = [cmd.Increment(encode_key(n * (2**61 - 1)), encode(1), encode(0)) for n in range(20)]
+    assert all(map(is_denied, Session(machine)(cmd.Transact([], increments))))
+
+
+def test_a_batch_adds_to_only_a_few_huge_numbers(machine, monkeypatch):
+    """Increments that fail count too. Thousands fit in a batch, and each would decode megabytes."""
+    monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 25_000)
+    perform(machine, put("own/huge", 2**80_000), put("own/small"))
+    huge, small = (cmd.Increment(encode_key(key), encode(0.5), encode(0)) for key in ("own/huge", "own/small"))
+    first, second, refused, last = Session(machine)(huge, huge, huge, small)
+    assert (first, second, last) == (False, False, encode(1.5)) and is_denied(refused)
+
+
 def test_a_range_counts_only_what_may_be_read(machine):
     """Otherwise a transaction could find out how many other keys there are, and would never commit after a scan."""
     perform(machine, put("own/a"), put("other/a"), put("other/b"))

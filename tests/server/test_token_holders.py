@@ -15,6 +15,7 @@ from replidict import AccessDenied, Archive, Options, ReplicatedDict, ReplidictE
 from replidict.copy import effects as fx
 from replidict.copy import queries as q
 from replidict.machine import commands as cmd
+from replidict.machine import equality
 from replidict.machine.access import guard
 from replidict.machine.access.rights import TRANSACT_LOCK, lock_of
 from replidict.machine.codec import encode, encode_key
@@ -183,7 +184,7 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
 def test_one_call_names_a_limited_number_of_keys(node, token):
     """The call is refused, and the program goes on. A long key that is not a str counts as many."""
     with connect(node, node.create_token("all", write=""), copy=False) as d:
-        refused = {(n, bytes(60_000)): 1 for n in range(7)}
+        refused = {(n, bytes(4000)): 1 for n in range(100)}
         with pytest.raises(ReplidictError, match="at most 100,000 keys"):
             d.update(refused)
         with pytest.raises(ReplidictError, match="at most 100,000 keys"):
@@ -194,6 +195,32 @@ def test_one_call_names_a_limited_number_of_keys(node, token):
         for many in (guard.KEYS_MAX + 1, COMMAND_PARTS):
             assert "at most 100,000 keys" in holder.ask(q.Find([encode_key(1)] * many)).error[1]
     assert len(node) == 7
+
+
+def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
+    """A set or a huge number in it would take most of a second. Each call is refused, and the program goes on."""
+    token, key = node.create_token("all", write=""), (1.5, 2**40_000)
+    with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
+        for call in (d.get, d.watch, d.delete):
+            with pytest.raises(ReplidictError, match="over 4,096 bytes"):
+                call(key)
+        d.update(dict.fromkeys([bytes(5000), "x" * 5000, "\ud800" * 5000], 1))
+        monkeypatch.delattr(equality, "_comparable")
+        encoded = encode_key(key)
+        holder.connect(msg.Subscribe([msg.Watched(1, encoded, None, 0)], [(2, encoded)])).open_session()
+        assert "over 4,096 bytes" in holder.write(cmd.Delete(encoded))[0]
+        assert "over 4,096 bytes" in holder.ask(q.Find([encoded])).error[1]
+        monkeypatch.undo()
+
+
+def test_a_reader_cannot_make_a_node_hash_many_colliding_numbers(node):
+    """That takes quadratic time. Equal keys still get only one row."""
+    keys = [encode_key(n * (2**61 - 1)) for n in range(2000)]
+    node[0] = 1
+    with holder_of(node, node.create_token("reader", read="")) as holder:
+        assert len(holder.connect(EVERYTHING).ask(q.Find([encode_key(0.0), *keys])).rows) == 1
+        holder.send(msg.Subscribe([], [*enumerate(keys, 2)]))
+        assert holder.ask(q.NOTHING_BUT_ORDER) is None
 
 
 def forwarded(*operations):

@@ -160,9 +160,10 @@ class TokenGuard:
         if self._unpaced >= _SCAN:  # `paced` would let 2,000 slow operations pass
             self._unpaced = 0
             keep_alive()
-        for part in parts_of(operation):
+        for part in parts_of(operation):  # first, because hashing keys that the token may not use could take minutes
             for touch in touches_of(part):
                 self._access.check(touch)
+        for part in parts_of(operation):
             check_arguments(part)
             if not self._owns_what_is_named(part):
                 return None
@@ -209,20 +210,27 @@ class TokenGuard:
                 raise self._denied(f"holds or awaits {requests:,} locks and jobs, so use a shorter name and info")
             self._new_requests += 1
         elif isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
-            self._sum_bytes += self._bytes_of_sums(part)
-            if self._sum_bytes > RESULT_BYTES_MAX:
-                raise self._denied("may not add up so many huge numbers in one transaction")
+            self._count_sums(self._bytes_of_sums(part))
+        elif isinstance(part, cmd.Increment) and (stored := self._keys.items.get(canonical_key(part.key))) is not None:
+            self._count_sums(len(stored.value))  # it is decoded even if the increment fails, and so returns little
         creates = isinstance(part, cmd.Append | cmd.PutJob | cmd.ImportJob | cmd.TakeJob | cmd.AdoptEntries)
         if creates and (prefix := getattr(part, "prefix", "")) not in series and prefix not in self._new_series:
             if self._series + len(self._new_series) >= SERIES_MAX:
                 raise self._denied(f"has {SERIES_MAX:,} queues and streams, which is the maximum: destroy some")
             self._new_series.add(prefix)
 
+    def _count_sums(self, size: int) -> None:
+        if size > COMPARED_MAX:
+            keep_alive()
+            self._sum_bytes += size
+            if self._sum_bytes > RESULT_BYTES_MAX:
+                raise self._denied("may not add up so many huge numbers at a time")
+
     def _bytes_of_sums(self, transaction: cmd.Transact) -> int:
         """Return how large the sums of a transaction may be. Each is a new value, however short its increment is."""
         sizes: dict[Hashable, int] = {}
         total = 0
-        for write in transaction.writes:
+        for write in paced(transaction.writes):
             for key in map(canonical_key, write.named_keys()):
                 stored = self._keys.items.get(key)
                 given = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()

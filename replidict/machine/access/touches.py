@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any
 
@@ -25,9 +26,22 @@ Part = cmd.Operation | cmd.Write
 
 _WHOLE = Touch("prefix", "")
 
+OTHER_KEY_MAX = 4096
+"""How many bytes a key may have that is neither str nor bytes. Sets and huge numbers take quadratic time to decode."""
+
+_TEXT_OR_BYTES = re.compile(rb"[\xc5\xc6\xda\xdb]|(?:\xc8..|\xc9....)\x02", re.DOTALL)
+LONG_KEY = Touch("cluster", f"use a key of over {OTHER_KEY_MAX:,} bytes that is neither str nor bytes")
+
+
+def is_slow_key(encoded: bytes) -> bool:
+    """Whether a key exceeds `OTHER_KEY_MAX`, and so must not be decoded for a token."""
+    return len(encoded) > OTHER_KEY_MAX and _TEXT_OR_BYTES.match(encoded) is None
+
 
 def key_touch(encoded: bytes, writes: bool = True) -> Touch:
     """Return the `Touch` for an encoded key. Raises `Malformed` if the bytes are not a key."""
+    if is_slow_key(encoded):
+        return LONG_KEY
     key: Hashable = canonical_key(encoded)
     if type(key) is tuple:
         try:
