@@ -446,7 +446,7 @@ class LockRequests:
         elif isinstance(request, JobRequest) and request.finishing:
             self.forget(request)
         elif state is HELD:
-            self._lose(request, request.taken)
+            self._lose(request, request.lease.why or request.taken)  # another thread may be ending the lease
         elif not waits:
             self._lose(request, "it is no longer in the queue")
         elif isinstance(request, JobRequest) and request.reserved and not request.started:

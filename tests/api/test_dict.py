@@ -671,7 +671,7 @@ def operations_of(
         return (yield prepared, seconds)
 
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
-    node.prefixes, node.copies = None, lambda key: True
+    node.prefixes, node.access, node.copies = None, None, lambda key: True
     operations = Operations[str, int](node, Keyspace(node, options), ValueCodec(codec, options))
     waiter = SimpleNamespace(copy=node, write=write)
     names = ("update", "pop", "popitem", "increment", "compare_and_set", "delete_many")

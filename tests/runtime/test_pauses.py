@@ -160,6 +160,16 @@ def test_a_lease_whose_check_has_failed_stays_lost(d):
             leases.on_renewed([lease.id], copy_of(d).engine.clock())
 
 
+def test_a_job_that_is_lost_with_its_lease_names_that_cause(d):
+    """The log may end the job while the thread that has noticed the loss is still telling the lease's other users."""
+    d.queue("jobs/").put("solve")
+    job, leases = d.queue("jobs/", ttl=600).get(), copy_of(d).leases
+    lease = leases.for_lock(600, 1, lambda why: (leases.end([lease.id]), job.lost.wait(60)))
+    leases.expire(lease, "no renewal was acknowledged in time")
+    with pytest.raises(LeaseLost, match="no renewal"):
+        job.done()
+
+
 def test_every_loss_is_logged(caplog):
     """A lease that expires and a lock that is broken are logged. What the program ends itself is not."""
     with Cluster(1) as cluster:
