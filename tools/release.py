@@ -178,11 +178,11 @@ def find_system_python() -> Path | None:
 
 
 def find_python(version: str) -> Path | None:
-    """Find a version of Python: the running one, one on the path, or one of pyenv's."""
+    """Find a version of Python: one on the path, the running one, or one of pyenv's."""
     pyenv = os.environ.get("PYENV_ROOT", os.path.expanduser("~/.pyenv"))
     candidates = [
-        sys.executable,
         shutil.which(f"python{version}"),
+        sys.executable,
         *glob.glob(f"{pyenv}/versions/{version}.*/bin/python"),
     ]
     asked = "import sys; print('%d.%d' % sys.version_info[:2] + getattr(sys, 'abiflags', ''))"
