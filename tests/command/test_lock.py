@@ -89,7 +89,7 @@ def test_streams_token_and_status(d, start):
 
 
 def test_no_key_is_copied(d):
-    with lock_module._connect([d.status().address], 60, {}) as connected:
+    with lock_module.connect_without_copy([d.status().address], 60, {}) as connected:
         assert copy_of(connected).prefixes == ()
 
 

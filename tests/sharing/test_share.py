@@ -18,6 +18,7 @@ from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from starlette.requests import Request
@@ -35,6 +36,7 @@ from replidict import (
 )
 from replidict.copy.dict_copy import DictCopy
 from replidict.http import streams
+from replidict.http.access import Caller
 from replidict.node.backups import Backups
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.server import attached_processes
@@ -135,10 +137,11 @@ def test_coroutines_wait_for_the_copy_without_blocking(tmp_path: Path) -> None:
 def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Event streams that are requested before a forked child can reach the host count towards the limit."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 1)
+    monkeypatch.setattr(streams, "caller_of", lambda request: Caller(request.scope["dict"], Mock(), Mock(), None))
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
     def begin(d: Dict) -> Awaitable[list[Any]]:
-        watches = streams.Watches(d)
+        watches, request.scope["dict"] = streams.Watches(d), d
         return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
     assert before_attaching(tmp_path, begin) == "'EventStream Problem'"

@@ -21,6 +21,7 @@ FOUND_BY = {
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
     "refuse-before-it-is-proposed": 4, "remember-what-was-dropped": 2, "send-again-what-may-be-lost": 1,
     "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1, "wait-for-the-read-index": 4,
+    "who-gives-up-gives-back": 1,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
