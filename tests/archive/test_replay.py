@@ -18,6 +18,7 @@ from replidict.node import local_history
 from replidict.testing import Cluster, cluster
 from tests.support.clusters import QUICK, standing_still, wait_until
 from tests.support.internals import runner_of
+from tests.support.tar_files import extract
 
 OLD = Path(__file__).parent.parent / "compat" / "data" / "0.4.0"
 WITH_HISTORY = replace(cluster.QUICK, snapshot_retain=3, log_retain=1000)
@@ -110,7 +111,7 @@ def segments(path):
 def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
     """The history of a directory from 0.4.0 begins when it is first opened. Its backups continue, too."""
     with tarfile.open(OLD / "killed.tar.gz") as tar:
-        tar.extractall(tmp_path, filter="data")
+        extract(tar, tmp_path)
     path, model = tmp_path / "killed", None
     for round_ in range(3):
         with ReplicatedDict(path, options=Options(durability="process", snapshot_retain=9)) as d:
@@ -191,7 +192,7 @@ def test_a_clock_that_jumps(d):
 def test_no_times_below_level_5(tmp_path):
     """A directory that 0.4.0 has left gives its latest state without being opened, but none at an earlier time."""
     with tarfile.open(OLD / "closed.tar.gz") as tar:
-        tar.extractall(tmp_path, filter="data")
+        extract(tar, tmp_path)
     expected = json.loads((OLD / "expected.json").read_text())["closed"]
     assert [repr(key) for key in Archive(tmp_path / "closed").at()] == [key for key, _, _ in expected]
     with pytest.raises(HistoryLost, match="It has the revisions"):

@@ -12,6 +12,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from tests.support.tar_files import extract
+
 COMMITS = {
     "0.1.0": "af5eedd3621db58706333cb5df7ae56c7ad8b3b5",
     "0.2.0": "1ddcfdf92f0bd83a9ff632ce5cf565be465edc06",
@@ -35,5 +37,5 @@ def sources(release: str) -> Path:
     folder = TemporaryDirectory(prefix=f"replidict-{release}-")
     atexit.register(folder.cleanup)
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as tar:
-        tar.extractall(folder.name, filter="data")
+        extract(tar, folder.name)
     return Path(folder.name)

@@ -28,6 +28,7 @@ from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
 from tests.compat.data import make
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
+from tests.support.tar_files import extract
 
 DATA = Path(__file__).parent / "data"
 
@@ -44,7 +45,7 @@ def expected(release: str, name: str) -> list[list[Any]]:
 def unpacked(release: str, name: str, into: Path) -> Path:
     """Unpack something that a release wrote."""
     with tarfile.open(DATA / release / f"{name}.tar.gz") as tar:
-        tar.extractall(into, filter="data")
+        extract(tar, into)
     return into / name
 
 

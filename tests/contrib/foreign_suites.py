@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 from tests.support.serving import ROOT
+from tests.support.tar_files import extract
 
 FOLDER = ROOT / ".venv" / "foreign-suites"
 PACKAGES = ["django", "apscheduler", "cachelib", "limits"]
@@ -41,7 +42,7 @@ def fetch(package: str) -> None:
         (source,) = Path(scratch).iterdir()
         fresh = Path(scratch) / "tests"
         with tarfile.open(source) as archive:
-            archive.extractall(fresh, filter="data")
+            extract(archive, fresh)
         (root,) = fresh.iterdir()
         _place(package).mkdir(parents=True)
         (root / "tests").rename(_place(package) / "tests")
