@@ -194,7 +194,7 @@ class RemoteFolder(ArchivePlace):
 
     @override
     def written_at(self, name: str) -> float | None:
-        with self._system.opened() as (files, root), suppress(NotImplementedError):
+        with self._system.opened() as (files, root), suppress(NotImplementedError):  # some drivers have no file times
             return float(files.modified(f"{root}{self._folder}/{name}").timestamp())
         return None
 

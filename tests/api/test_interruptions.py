@@ -150,7 +150,7 @@ IN_THE_NODES_THREAD = {
     "lock": "d.lock('l').acquire()",
     "release": "with_lock.release()",
     "revoke": "with_lease.revoke()",
-    "submit": "d.submit('s', 1); with_lock.held; with_lease.remaining",
+    "submit": "d.submit('s', 1); copies and d.get('s'); with_lock.held; with_lease.remaining",
 }
 
 
@@ -170,7 +170,7 @@ def trace(frame, event, _):
         seen.add(where)
         finalizer = finalizers[len(seen) % len(finalizers)]
         try:
-            exec(finalizer, {"d": d, "with_lock": locks.pop(), "with_lease": leases.pop()})
+            exec(finalizer, {"d": d, "copies": copies, "with_lock": locks.pop(), "with_lease": leases.pop()})
         except replidict.ReplidictError as error:
             if type(error) is not (replidict.NotCommitted if "acquire" in finalizer else replidict.LockLost):
                 errors.append(error)
@@ -196,7 +196,7 @@ assert len(seen) > 30, seen
 assert not errors, errors
 print("fine")
 """
-    assert run_with(program, tmp_path, kind, finalizers=finalizers) == "fine\n"
+    assert run_with(program, tmp_path, kind, finalizers=finalizers, copies="none" not in kind) == "fine\n"
 
 
 # -- the node's own thread ------------------------------------------------------------------------------------------
@@ -554,3 +554,4 @@ def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.Mon
         for call in calls:
             with pytest.raises(ReplidictError):
                 call(d)
+        assert kind != "own" or d.members()

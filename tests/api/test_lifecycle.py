@@ -181,6 +181,7 @@ def test_status_after_close(any_dict: Dict) -> None:
     wait_until(lambda: d.status().keys == 2, "the status is current")
     assert ("copy=" if copy_of(d).may_be_partial else "2 keys") in repr(d)
     before = d.status()
+    assert (before.role, before.is_leader) == ("leader", True) or not isinstance(copy_of(d), RaftNode)
     d.close()
     status = d.status()
     assert (status.role, status.is_leader, status.leader) == ("stopped", False, None)
@@ -593,6 +594,7 @@ def test_fork_while_others_write(any_dict: Dict) -> None:
             stop.set()
     assert [writer.result() for writer in writers] == [None] * 4
     assert set(written) <= set(d)
+    assert "x" not in d or not isinstance(copy_of(d), RaftNode)
 
 
 # -- no majority ----------------------------------------------------------------------------------------------------
