@@ -34,6 +34,7 @@ from tests.support.clusters import (
     in_a_program,
     in_an_outage,
     opener,
+    set_timeout,
     standing_still,
     wait_until,
 )
@@ -256,6 +257,7 @@ def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> 
             for stepped in (d, e):  # also in the thread of another node, because the first may be waiting for that one
                 error = in_the_nodes_thread(stepped, partial(call, d))
                 assert isinstance(error, expected) and "thread of a node" in str(error), name
+        set_timeout(d, TIMEOUT)  # some kinds ask their node for the keys
         assert dict(d) == {"a": 1, "b": [2]} and not Path("never-made").exists()
         assert in_the_nodes_thread(d, lambda: d.status().is_leader) is False
 
@@ -544,7 +546,7 @@ def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.Mon
         lambda d: d.barrier(),
         lambda d: d.update({"k": 1}),
         lambda d: d.submit("k", 1).result(),
-        lambda d: d.remove_peer(d.members()[1].address),
+        lambda d: d.remove_peer(*{each.address for each in d.members()} - {d.status().address}),
         lambda d: d.transfer_leadership(),
     ]
     for name in ("monotonic", "time", "perf_counter"):

@@ -191,7 +191,7 @@ def test_status_after_close(any_dict: Dict) -> None:
 
 def test_close_from_many_threads(open_dict: Opener) -> None:
     """Several threads can call `close` at once. Each call returns when the directory is free."""
-    for number in range(3):
+    for number in range(5):
         d = open_dict()
         d["a"] = number
 
@@ -322,7 +322,7 @@ def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
         used: list[Any] = [d.watch(), d.lease(), d.run_as_leader("y", lambda held: held.lost.wait())]
     for each, how in zip(used, ("close", "revoke", "stop"), strict=True):
         getattr(each, how)()
-    with pytest.warns(ResourceWarning, match="a ReplicatedDict .* was not closed"):
+    with pytest.warns(ResourceWarning, match="a ReplicatedDict in .* was not closed"):
         del d
     assert released.name == "x"
 
@@ -586,7 +586,7 @@ def test_fork_while_others_write(any_dict: Dict) -> None:
     with ThreadPoolExecutor(4) as pool:
         writers = [pool.submit(write, name) for name in range(4)]
         try:
-            for _ in range(3):
+            for _ in range(5):
                 before = len(written)
                 assert in_child(lambda: [raised_by(lambda: len(d)), raised_by(lambda: d.set("x", 1))]) == expected
                 wait_until(lambda before=before: len(written) > before + 10, "the parent writes on")  # type: ignore[misc]

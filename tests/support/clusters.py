@@ -96,15 +96,22 @@ def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
         yield d
 
 
+def set_timeout(d: Dict, seconds: float) -> None:
+    """Change the default timeout of an open dict."""
+    core_of(d).timeout = copy_of(d).timeout = seconds
+
+
 @contextmanager
-def in_an_outage(root: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
-    """Open a dict of this kind, with the keys "a" and "b", whose cluster then loses its majority."""
-    with cluster(root, 2, options=QUICK, **arguments) as (node, other), ExitStack() as stack:
-        d = node if kind == "own" else stack.enter_context(opener_for(node, root / "n0", kind, **arguments)())
+def in_an_outage(root: Path, kind: str, timeout: float) -> Iterator[Dict]:
+    """Open a dict of this kind, with the keys "a" and "b", whose cluster then loses its majority. The timeout applies
+    from then on."""
+    with cluster(root, 2, options=QUICK, timeout=60) as (node, other), ExitStack() as stack:
+        d = node if kind == "own" else stack.enter_context(opener_for(node, root / "n0", kind, timeout=60)())
         wait_until(lambda: d.wait_ready(30), "the dict is loaded")
         d.set_many({"a": 1, "b": [2]}, timeout=60)
         other.close()
         wait_until(lambda: node.status().leader is None is d.status().leader, "no leader is known")
+        set_timeout(d, timeout)
         yield d
 
 
