@@ -668,6 +668,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[V]: ...
     @overload
     def queue(
@@ -679,6 +680,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -690,6 +692,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -701,6 +704,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[Any]: ...
     def queue(
         self,
@@ -711,9 +715,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         ttl: Seconds = 10.0,
         max_attempts: int | None = None,
         time_limit: Seconds | None = None,
+        backoff: Callable[[int], Seconds] | None = None,
     ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
-        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit)
+        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit, backoff)
 
     def queues(self, *, timeout: Seconds | None = None) -> dict[str, JobCounts]:
         """Return the counts of all queues, by prefix. See `ReplicatedDict.queues`."""

@@ -182,8 +182,9 @@ class Queue(BaseQueue[V]):
         ttl: Seconds,
         max_attempts: int | None = None,
         time_limit: Seconds | None = None,
+        backoff: Callable[[int], Seconds] | None = None,
     ) -> None:
-        super().__init__(d, prefix, ttl, max_attempts, time_limit)
+        super().__init__(d, prefix, ttl, max_attempts, time_limit, backoff)
         self._driver = d._driver
 
     @overload

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from inspect import iscoroutinefunction
 from math import inf
 from queue import Empty
 from typing import Any, Generic, NamedTuple, Self, overload
@@ -33,6 +35,9 @@ from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_o
 from replidict.operations.entries import STATES, check_state
 from replidict.operations.queues import adopting, change_job, destroy
 from replidict.options import Seconds, as_seconds
+from replidict.runtime.logging_thread import Logger
+
+logger = Logger(__name__)
 
 
 class JobCounts(NamedTuple):
@@ -92,6 +97,11 @@ def error_text(reason: str | BaseException) -> str:
         reason = f"{type(reason).__name__}: {message}" if message else type(reason).__name__
     text = reason[: ERROR_MAX + 1].encode(errors="backslashreplace").decode()
     return text if len(text) <= ERROR_MAX else text[: ERROR_MAX - 3] + "..."
+
+
+def rest_of(delay: Seconds) -> int:
+    """Return the delay of a job in milliseconds. Raises `ValueError` if it is invalid."""
+    return milliseconds(seconds_of(delay, "delay")) if delay else 0
 
 
 class BaseJob(Unpicklable, Generic[V]):
@@ -166,9 +176,20 @@ class BaseJob(Unpicklable, Generic[V]):
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
 
     def _note_failure(self, reason: str | BaseException) -> None:
-        """Have the reason stored with the job when it is given back, unless a member's release is too old for that."""
+        """Have the job given back with the queue's backoff, and with the reason, unless a member's release is too old
+        to store that."""
+        request, spec = self._request, self._request.spec
         if self._core.copy.feature_level.current >= cmd.EndAttempt.level:
-            self._request.failure = error_text(reason)
+            request.failure = error_text(reason)
+        if spec.backoff is None or 0 < spec.max_attempts <= self.attempts:
+            return
+        try:
+            request.rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
+        except Exception:
+            logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)
+        except BaseException:
+            withdraw(self._held)
+            raise
 
     def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
         """Give the job back after its `with` block has raised an error. Waits for the cluster, so that the caller's
@@ -226,7 +247,7 @@ class BaseJob(Unpicklable, Generic[V]):
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool) -> Steps[None]:
-        number, rest_ms = self._request.number, milliseconds(seconds_of(delay, "delay")) if delay else 0
+        number, rest_ms = self._request.number, rest_of(delay)
         operation = cmd.GiveBackJob(number, rest_ms) if count else cmd.EndAttempt(number, rest_ms, count=False)
         return self._end(waiter, operation, GIVEN_BACK)
 
@@ -288,8 +309,8 @@ class Job(BaseJob[V]):
     """A job that this process has taken from a queue with `Queue.get`.
 
     At the end of its `with` block, the job is removed. If the block raises an error, or the process dies, the job is
-    given back and can be taken again. The first retry is immediate. Later retries back off for 1, 2, 4, ... up to 60
-    seconds, so a job that keeps failing does not block the queue. After the queue's `max_attempts`, the job has failed.
+    given back and can be taken again. Unless the queue has a `backoff`, the first retry is immediate, and later ones
+    wait for 1, 2, 4, ... up to 60 seconds. After the queue's `max_attempts`, the job has failed.
     While the job is in progress, the node's own thread renews the worker's lease.
 
     Attributes:
@@ -401,8 +422,9 @@ class BaseQueue(Unpicklable, Generic[V]):
         ttl: Seconds,
         max_attempts: int | None = None,
         time_limit: Seconds | None = None,
+        backoff: Callable[[int], Seconds] | None = None,
     ) -> None:
-        """Raises `ValueError` for invalid arguments."""
+        """Raises `ValueError` or `TypeError` for invalid arguments."""
         core = d._core
         self._core, self._prefix = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
         attempts = "a positive number of attempts, or None for no limit"
@@ -410,8 +432,10 @@ class BaseQueue(Unpicklable, Generic[V]):
             raise ValueError(f"max_attempts=0: must be {attempts}")
         if time_limit is not None and not seconds_of(time_limit, "time_limit"):
             raise ValueError("time_limit=0: must be a positive number of seconds, or None for no limit")
+        if backoff is not None and (not callable(backoff) or iscoroutinefunction(backoff)):
+            raise TypeError(f"backoff={brief(backoff)}: must be a plain function, such as lambda attempts: 2**attempts")
         limit_ms = 0 if time_limit is None else milliseconds(as_seconds(time_limit))
-        self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms)
+        self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms, backoff)
 
     def __len__(self) -> int:
         """Return how many jobs are waiting, delayed or running, according to this node's copy."""
@@ -477,7 +501,7 @@ class BaseQueue(Unpicklable, Generic[V]):
             raise ValueError(
                 f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
             )
-        rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
+        rest_ms = rest_of(delay)
         data = self._core.codec.encode(value)
         if unique is None:
             return cmd.PutJob(self._prefix, data, int(priority), rest_ms)

@@ -1524,6 +1524,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[V]: ...
     @overload
     def queue(
@@ -1535,6 +1536,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -1546,6 +1548,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -1557,6 +1560,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ttl: Seconds = ...,
         max_attempts: int | None = ...,
         time_limit: Seconds | None = ...,
+        backoff: Callable[[int], Seconds] | None = ...,
     ) -> Queue[Any]: ...
     def queue(
         self,
@@ -1567,6 +1571,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ttl: Seconds = 10.0,
         max_attempts: int | None = None,
         time_limit: Seconds | None = None,
+        backoff: Callable[[int], Seconds] | None = None,
     ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node.
 
@@ -1578,13 +1583,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             max_attempts: After this many attempts, a job has failed. None means no limit.
             time_limit: Seconds after which a worker loses its job, even if it is alive. None means no limit. Like
                 `ttl` and `max_attempts`, this applies to the jobs that are taken with this object.
+            backoff: A function that is given the number of attempts so far, and returns the seconds until the next one.
+                It is called when a job's `with` block ends with an error. None means 0, 1, 2, 4, ... up to 60 seconds.
+                If the function raises or returns no valid time, that is logged, and the default is used.
 
         Returns:
             A `Queue`, with `put`, `get`, `counts`, `scan`, `retry`, `cancel`, `destroy` and `len`.
 
         Raises:
             ValueError: An argument is invalid.
-            TypeError: `type` is not supported.
+            TypeError: `type` is not supported, or `backoff` is not a plain function.
 
         Example:
             >>> jobs = d.queue("thumbnails/")
@@ -1596,7 +1604,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> len(jobs)
             0
         """
-        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit)
+        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit, backoff)
 
     def queues(self, *, timeout: Seconds | None = None) -> dict[str, JobCounts]:
         """Return the counts of all queues in this node's copy, sorted by prefix. A sub-dict has only its own queues.

@@ -39,6 +39,7 @@ from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine
+from replidict.options import Seconds
 from replidict.runtime.gil import pause
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.pauses import blame_pause
@@ -74,6 +75,7 @@ class JobSpec(NamedTuple):
     ttl: float
     max_attempts: int = 0
     limit_ms: int = 0
+    backoff: Callable[[int], Seconds] | None = None
 
     def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
@@ -158,6 +160,7 @@ class JobRequest(LockRequest):
 
     what = "job of the queue"
     taken = "it was cancelled, ran out of time, or its key was changed"
+    spec: JobSpec
     finishing = False
     """Set while the program finishes the job or gives it back, so that the end of the request does not count as a
     loss."""
@@ -167,20 +170,20 @@ class JobRequest(LockRequest):
     """Set when the program gets the job."""
     failure: str | None = None
     """Why the attempt did not succeed, if that is to be stored with the job."""
+    rest_ms: int | None = None
+    """How long the job rests after that attempt, or None for the default backoff."""
     reserved = started = False
     """Whether a job has been reserved for this request, and whether `StartJob` has been submitted for it."""
 
     @override
     def ending(self) -> cmd.Operation:
         if self.failure is not None:
-            return cmd.EndAttempt(self.number, None, self.failure)
-        return cmd.GiveBackJob(self.number, None if self.seen else UNSEEN)
+            return cmd.EndAttempt(self.number, self.rest_ms, self.failure)
+        return cmd.GiveBackJob(self.number, self.rest_ms if self.seen else UNSEEN)
 
     def starting(self) -> cmd.Operation:
         """Return the operation that starts the reserved job."""
-        asked = self.asked.operation
-        assert isinstance(asked, cmd.TakeLimitedJob)
-        return cmd.StartJob(self.number, asked.max_attempts, asked.limit_ms)
+        return cmd.StartJob(self.number, self.spec.max_attempts, self.spec.limit_ms)
 
     @property
     @override
@@ -259,8 +262,12 @@ class LockRequests:
 
     def request(self, spec: LockSpec | JobSpec, woken: Callable[[], object]) -> LockRequest:
         """Create a request without sending it. The caller must end it with `release` or `withdraw`."""
-        kind = JobRequest if type(spec) is JobSpec else LockRequest
-        return kind(spec.name, self._consensus.rng.getrandbits(62), woken)
+        number = self._consensus.rng.getrandbits(62)
+        if type(spec) is not JobSpec:
+            return LockRequest(spec.name, number, woken)
+        request = JobRequest(spec.name, number, woken)
+        request.spec = spec
+        return request
 
     def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool) -> None:
         """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
