@@ -21,7 +21,7 @@ from replidict import ReplicatedDict
 from tests.chaos.account import Account
 from tests.chaos.shared import QUICK, check
 from tests.chaos.work import read
-from tests.chaos.workers import TIMEOUT, Clients, HostOfWorkers
+from tests.chaos.workers import READY, TIMEOUT, Clients, HostOfWorkers
 from tests.support.clusters import wait_until
 from tests.support.processes import ROOT, own_addresses
 
@@ -34,6 +34,7 @@ NO_FAULT = ("Died", "Refused", "LockLost")
 WSGI, ASGI = "tests.support.worker_application:app", "tests.support.worker_application:asgi"
 GUNICORN = [sys.executable, "-m", "gunicorn", "--workers", "3", "--bind", "ADDRESS"]
 UWSGI = [str(Path(sys.executable).parent / "pyuwsgi"), "--http-socket", "ADDRESS", "--master", "--processes", "3",
+         "--hook-master-start", f"print:{READY}", "--hook-accepting", f"print:{READY}",
          "--die-on-term", "--module", WSGI]  # fmt: skip
 UVICORN = [sys.executable, "-m", "uvicorn", "--workers", "3", "--host", "HOST", "--port", "PORT", ASGI]
 RECYCLED = ["--max-requests", "50"]

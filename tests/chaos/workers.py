@@ -12,6 +12,7 @@ import http.client
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -38,6 +39,9 @@ GONE_WITHIN = 5.0
 
 UNKNOWN = ("Died", "OutcomeUnknown", "LockLost", "RuntimeError")
 """Errors after which a write, or some of the writes of a request, may have been applied."""
+
+READY = "takes signals"
+"""What uWSGI's processes are set up to print once they handle signals."""
 
 
 class HostOfWorkers:
@@ -101,6 +105,7 @@ class HostOfWorkers:
         assert self._server is not None
         self._interrupted = how == signal.SIGINT
         if "uwsgi" in str(self._server.args):
+            self.await_signals()
             self.await_idle()
         (os.killpg if group else os.kill)(self._server.pid, how)
         status = self._wait()
@@ -111,6 +116,17 @@ class HostOfWorkers:
         except AssertionError:
             left.append(f"{self.path}: a node process, a lock or a socket is left; {node_processes(self.path)}")
         return left
+
+    def await_signals(self) -> None:
+        """Wait until uWSGI has recorded three running workers, and all its processes handle signals. A worker that is
+        told to stop while it is being started goes on until uWSGI kills it, a minute later."""
+
+        def are_ready() -> bool:
+            log = self.log.read_text()
+            pids = re.findall(r"awned uWSGI worker \d+ \((?:new )?pid: (\d+)", log)
+            return sum(is_alive(int(pid)) for pid in pids) == 3 and log.count(f"\n{READY}") == 1 + len(pids)
+
+        wait_until(are_ready, "uWSGI's processes take signals", TIMEOUT)
 
     def await_idle(self) -> None:
         """Wait until no worker is still busy with a request that it has answered. uWSGI calls `exit` in its signal

@@ -27,10 +27,6 @@ from tests.support.share import running
 
 pytestmark = pytest.mark.slow
 
-READY = "takes signals"
-"""What uWSGI's processes print once they handle signals. A worker that is told to stop earlier goes on until uWSGI
-kills it."""
-HOOKS = ["--hook-master-start", f"print:{READY}", "--hook-accepting", f"print:{READY}"]
 needs_uwsgi = pytest.mark.skipif(
     not Path(servers.UWSGI[0]).exists(), reason="pyuwsgi is not installed: it has wheels for Linux and macOS"
 )
@@ -67,19 +63,12 @@ def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
     (address,) = free_addresses(1)
     host = HostOfWorkers(root, 0, address, **how)
     try:
-        host.start([address if word == "ADDRESS" else word for word in (*servers.UWSGI, *HOOKS, *options)])
-        await_signals(host, 3)
+        host.start([address if word == "ADDRESS" else word for word in (*servers.UWSGI, *options)])
+        host.await_signals()
         yield host
         assert host.end() == []
     finally:
         host.close()
-
-
-def await_signals(host: HostOfWorkers, workers: int) -> None:
-    """Wait until uWSGI's first process, and this many workers since its start, handle signals, and the first process
-    has recorded the workers. It would not stop a worker that it has not recorded."""
-    wait_until(lambda: host.log.read_text().count(f"\n{READY}") == 1 + workers, "they take signals", 60)
-    wait_until(lambda: host.log.read_text().count("awned uWSGI worker") == workers, "they are known", 60)
 
 
 @needs_uwsgi
@@ -93,7 +82,6 @@ def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, opti
         host.await_idle()
         os.kill(thread, signal.SIGTERM)  # only one: uWSGI may hang if a second one arrives while it exits
         wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
-        await_signals(host, 4)
 
 
 @needs_uwsgi
