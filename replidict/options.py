@@ -123,7 +123,7 @@ class Options:
     member with less than 1 GiB of memory lowers the default as the dict gets full, down to a sixteenth of that
     memory."""
 
-    switch_interval: float | None = 0.0002
+    switch_interval: float | None = 0.001
     """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or
     linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and restores it within a
     second after the last such call. An interval that the program has set itself is never changed. None turns this

@@ -40,7 +40,7 @@ def variants(settings: Settings) -> Iterator[tuple[str, str, dict[str, Any]]]:
         yield system, system, {}
     if not settings.quick:
         yield "replidict, share=True", "replidict", {"share": True}
-        yield "replidict, switch_interval=0.001", "replidict", {"options": {"switch_interval": 0.001}}
+        yield "replidict, switch_interval=0.0002", "replidict", {"options": {"switch_interval": 0.0002}}
         yield "replidict, switch_interval=None", "replidict", {"options": {"switch_interval": None}}
 
 

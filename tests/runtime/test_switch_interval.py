@@ -55,7 +55,7 @@ def computing():
 
 
 def is_lowered():
-    return sys.getswitchinterval() == pytest.approx(0.0002)
+    return sys.getswitchinterval() == pytest.approx(0.001)
 
 
 def monitor(d):
@@ -132,10 +132,10 @@ def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
     """The program sets its own interval while it is lowered."""
     with computing():
         lower(d)
-        sys.setswitchinterval(0.001)
+        sys.setswitchinterval(0.002)
         d["k"] = 2
         d.close()
-    assert sys.getswitchinterval() == pytest.approx(0.001)
+    assert sys.getswitchinterval() == pytest.approx(0.002)
 
 
 def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
@@ -151,7 +151,7 @@ def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
 
 def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
     """It doesn't matter which of them lowers it first."""
-    longer = Options(switch_interval=0.001)
+    longer = Options(switch_interval=0.002)
     with ReplicatedDict(tmp_path / "a", options=longer) as one, ReplicatedDict(tmp_path / "b") as other, computing():
         for d in (one, other, one):
             lower(d)
