@@ -11,7 +11,8 @@ from tests.support.share import is_free, opened, running
 
 pytestmark = pytest.mark.slow
 
-UNUSED = ["attr", "attrs", "cryptography", "numpy", "pandas", "pydantic", "pydantic_core", "setuptools", "tkinter"]
+UNUSED = ["attr", "attrs", "cryptography", "fsspec", "numpy", "pandas", "pkg_resources", "pydantic", "pydantic_core",
+          "setuptools", "tkinter", "yaml"]  # fmt: skip
 """Optional packages that the program doesn't need. Bundling them, with all that they import, would take minutes."""
 
 PROGRAM = """

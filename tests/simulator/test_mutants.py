@@ -17,10 +17,10 @@ FOUND_BY = {
     "check-a-snapshot": 9, "commit-only-what-was-verified": 6, "delete-only-from-a-conflict": 1,
     "fences-are-compared": 3, "forget-the-clock-of-a-last-life": 3, "fresh-by-own-term-only": 2, "granted-to-one": 1,
     "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1,
-    "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 1,
+    "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 2,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
     "refuse-before-it-is-proposed": 4, "remember-what-was-dropped": 2, "send-again-what-may-be-lost": 1,
-    "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1, "wait-for-the-read-index": 4,
+    "state-and-index-in-one-transaction": 3, "wait-for-the-read-index": 4,
     "who-gives-up-gives-back": 1,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the

@@ -180,7 +180,7 @@ def only_the_disk_that_is_known() -> Replacements:
     yield engine.Engine, "identity_refusal", admit
 
 
-@mutant("thesis 4.2.3", 50, changing=True)
+@mutant("thesis 4.2.3", scenario=member_scenarios.all_it_knew_are_gone)
 def tell_who_the_members_are() -> Replacements:
     """A member that was away while the members changed keeps the old configuration, and never learns that it was
     removed."""
