@@ -17,6 +17,7 @@ from replidict.api.streams import Entry, Following, Stream
 from replidict.api.transaction import Transaction
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event, Watch
+from replidict.api.workers import Worker
 from replidict.autopilot_state import MemberChange
 from replidict.errors import (
     AccessDenied,
@@ -98,6 +99,7 @@ __all__ = [
     "Version",
     "Versioned",
     "Watch",
+    "Worker",
     "__version__",
 ]
 

@@ -104,6 +104,7 @@ FOR_COROUTINES_TOO = {
     "Registration": ["aio.registrations", "api.registrations"],
     "Stream": ["aio.queues", "api.streams"],
     "Watch": ["aio.watch", "api.watch"],
+    "Worker": ["aio.workers", "api.workers"],
 }
 """Public classes that exist twice, with their modules: `replidict.aio` uses the names of `replidict`, as `asyncio` uses
 those of `threading`."""

@@ -7,6 +7,7 @@ from replidict.aio.locks import Lock
 from replidict.aio.queues import Following, Job, Queue, Stream
 from replidict.aio.registrations import Registration
 from replidict.aio.watch import Watch
+from replidict.aio.workers import Worker
 
 __all__ = [
     "AsyncDict",
@@ -19,6 +20,7 @@ __all__ = [
     "Registration",
     "Stream",
     "Watch",
+    "Worker",
     "attach",
     "connect",
     "open",

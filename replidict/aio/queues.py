@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Generic, Protocol, Self, overload
 
 from replidict.aio.calls import Taking
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
+from replidict.aio.workers import Worker
 from replidict.api.core import HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.streams import BaseStream, Entry, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
+from replidict.api.workers import GRACE
 from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
 from replidict.options import Seconds
@@ -236,7 +238,36 @@ class Queue(BaseQueue[V]):
         return Taking(lambda: self._get(block, timeout))
 
     async def _get(self, block: bool, timeout: Seconds | None) -> Job[V]:
-        return Job(self._driver, await self._driver.run(self._take, block, timeout))
+        return self._job(await self._driver.run(self._take, block, timeout))
+
+    def _job(self, held: Held) -> Job[V]:
+        return Job(self._driver, held)
+
+    async def work(
+        self, handler: Callable[[Job[V]], Awaitable[object]], *, concurrency: int = 1, grace: Seconds = GRACE
+    ) -> None:
+        """Await `handler(job)` for each job, in tasks, until the process gets SIGTERM or Ctrl-C.
+
+        Cancelling the call stops the worker as a signal does, and cancelling it again ends the grace period. See
+        `replidict.Queue.work` for arguments and errors.
+        """
+        await self.worker(handler, concurrency=concurrency, grace=grace)._work()
+
+    def worker(
+        self, handler: Callable[[Job[V]], Awaitable[object]], *, concurrency: int = 1, grace: Seconds = GRACE
+    ) -> Worker:
+        """Start a worker in the running event loop: `async with jobs.worker(handler)`. See `replidict.Queue.worker`.
+
+        Example:
+            >>> async def send(job):
+            ...     await a.set("sent", job.value)
+            >>> jobs = a.queue("mails/")
+            >>> async with jobs.worker(send), a.watch("sent") as changes:
+            ...     number = await jobs.put("welcome")
+            ...     print((await changes.next(timeout=60)).value)
+            welcome
+        """
+        return Worker(self._driver, self, handler, concurrency, grace)
 
     async def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. See `replidict.Queue.retry`."""

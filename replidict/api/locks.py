@@ -219,10 +219,12 @@ def acquire(
     seconds: float | None,
     wait: bool = True,
     warn: bool = False,
+    asked: LockRequest | None = None,
 ) -> Steps[Held | None]:
     """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is
     False, the request is refused unless it can be granted at once. `core` is kept open while the lock is held. With
     `warn`, a request that the cluster does not answer is logged, because the caller can't tell that from a refusal.
+    `asked` is a request that the caller has already made, with `later=True`.
 
     Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
     error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
@@ -234,11 +236,15 @@ def acquire(
         yield from waiter.until_loaded(copy.timeout)
     deadline = None if seconds is None else copy.clock() + seconds
     while True:
-        request = copy.locks.request(spec, waiter.wake)
+        request = asked or copy.locks.request(spec, waiter.wake)
         if core is None:
             request.internal = True
         try:
-            copy.locks.ask(request, spec, wait)
+            if asked is None:
+                copy.locks.ask(request, spec, wait)
+            elif not asked.asked.sent:
+                copy.proposals.flush()
+            asked = None
             while (state := request.state) is ASKED or state is WAITING:
                 if not (yield None if deadline is None else max(deadline - copy.clock(), 0.0)):
                     break

@@ -13,10 +13,11 @@ from typing import Any, Generic, NamedTuple, Self, overload
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
+from replidict.api.workers import GRACE, Worker
 from replidict.copy.calls import Prepared, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.leases import milliseconds
-from replidict.copy.locks import JobRequest, JobSpec
+from replidict.copy.locks import JobRequest, JobSpec, LockRequest
 from replidict.copy.queries import CountJobs, Jobs, pack_text
 from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import (
@@ -537,13 +538,15 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
         return destroy(waiter, self._prefix, True, self._core.seconds(timeout))
 
-    def _take(self, waiter: Waiter, block: bool, timeout: Seconds | None) -> Steps[Held]:
+    def _take(
+        self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
+    ) -> Steps[Held]:
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
-        if self._prefix not in core.copy.known_series:
+        if asked is None and self._prefix not in core.copy.known_series:
             within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
             yield from adopting(waiter, self._prefix, True, within)
-        held = yield from acquire(waiter, core, self._spec, seconds, wait)
+        held = yield from acquire(waiter, core, self._spec, seconds, wait, asked=asked)
         if held is None:
             raise nothing_taken(core.copy, self._prefix, seconds)
         return held
@@ -643,7 +646,63 @@ class Queue(BaseQueue[V]):
             Traceback (most recent call last):
             _queue.Empty
         """
-        return Job(self._core, self._core.run(self._take, block, timeout))
+        return self._job(self._core.run(self._take, block, timeout))
+
+    def _job(self, held: Held) -> Job[V]:
+        return Job(self._core, held)
+
+    def work(self, handler: Callable[[Job[V]], object], *, concurrency: int = 1, grace: Seconds = GRACE) -> None:
+        """Call `handler(job)` for each job, in threads, until the process gets SIGTERM or Ctrl-C.
+
+        Each job runs as in `with job:`. If the handler returns, the job is removed. If it raises an error, the error
+        is logged and the job is retried. During an outage, the worker waits for the cluster to return.
+
+        After the signal, the worker stops as with `Worker.stop`, and the call returns. A second signal ends the grace
+        period. The earlier signal handlers are restored at the end. Only the main thread can handle signals, so use
+        `worker` in other threads.
+
+        Args:
+            handler: A plain function that takes a `Job`.
+            concurrency: How many jobs may run at a time, each in a thread of its own.
+            grace: Seconds that running jobs get to finish when the worker stops. After that, they are given back
+                without using up an attempt.
+
+        Raises:
+            ValueError: An argument is invalid.
+            TypeError: `handler` takes no job, is a coroutine function, or has returned an awaitable.
+            AccessDenied: The token doesn't cover this queue, or was revoked.
+            ReplidictError: This prefix is used by a stream.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.queue("mails/").work(lambda job: print(job.value), concurrency=4)  # doctest: +SKIP
+        """
+        Worker(self, handler, concurrency, grace)._work()
+
+    def worker(self, handler: Callable[[Job[V]], object], *, concurrency: int = 1, grace: Seconds = GRACE) -> Worker:
+        """Start a worker in the background. It runs jobs as `work` does, but handles no signals.
+
+        Args:
+            handler: A plain function that takes a `Job`.
+            concurrency: How many jobs may run at a time, each in a thread of its own.
+            grace: Seconds that running jobs get to finish when the worker stops.
+
+        Returns:
+            A running `Worker`. Use it in a `with` block, or call `stop` before you close the dict.
+
+        Raises:
+            ValueError: An argument is invalid.
+            TypeError: `handler` takes no job, or is a coroutine function.
+            AccessDenied: The token doesn't cover this queue.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> with jobs.worker(lambda job: d.set("sent", job.value)), d.watch("sent") as changes:
+            ...     number = jobs.put("welcome")
+            ...     print(changes.next(timeout=60).value)
+            welcome
+        """
+        return Worker(self, handler, concurrency, grace)._start()
 
     def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. Its attempts start over.

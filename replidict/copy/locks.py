@@ -269,15 +269,15 @@ class LockRequests:
         request.spec = spec
         return request
 
-    def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool) -> None:
-        """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
-        error that stopped it."""
+    def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool, later: bool = False) -> None:
+        """Send a request. If the lock is held, `wait` says whether to queue for it. For `later`, see
+        `Proposals.submit`. If the node has stopped, raises the error that stopped it."""
         self._requests[request.number] = request
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
         operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
         request.asked = write = Write(operation, size, MethodType(self._answered, request))
-        self._proposals.submit(write, is_call=not wait)
+        self._proposals.submit(write, is_call=not wait, later=later)
 
     @property
     def asked(self) -> bool:
@@ -295,6 +295,16 @@ class LockRequests:
             request.over = True
             self._leases.submit_until_applied(request.ending())
             self.forget(request)
+
+    def take_back(self, request: JobRequest, why: str) -> bool:
+        """Give a job back without counting the attempt, and tell the program that it has lost the job. Returns False if
+        the request had already ended."""
+        if request.number not in self._requests:
+            return False
+        self._leases.submit_until_applied(cmd.GiveBackJob(request.number, UNSEEN))
+        if self.forget(request, why):
+            _run_lost_callbacks(request)
+        return True
 
     def release(self, request: LockRequest, done: Callable[[], object]) -> Write | None:
         """Release a lock. `done` is called when the release is applied. Returns None if the lock was already lost or

@@ -154,8 +154,8 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class Proposals:
-    """The writes of one process. Any thread may use `submit`, `give_up`, `detach`, `expire`, `close_session`,
-    `busy`, `doubt` and `settled`. The rest is for the node's thread."""
+    """The writes of one process. Any thread may use `submit`, `flush`, `give_up`, `detach`, `expire`,
+    `close_session`, `busy`, `doubt` and `settled`. The rest is for the node's thread."""
 
     def __init__(
         self, consensus: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
@@ -190,10 +190,11 @@ class Proposals:
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def submit(self, write: Write, *, first: bool = False, is_call: bool = True) -> None:
+    def submit(self, write: Write, *, first: bool = False, is_call: bool = True, later: bool = False) -> None:
         """Queue a write. With `first`, it goes to the front of the queue, ahead of the writes that are already waiting.
-        `is_call` is False for writes that are only part of waiting for a lock or keeping a lease. If the node has
-        stopped, raises the error that stopped it."""
+        `is_call` is False for writes that are only part of waiting for a lock or keeping a lease. With `later`, the
+        node is not woken, so that the write shares a batch with the next one. If none follows, call `flush`. If the
+        node has stopped, raises the error that stopped it."""
         write.since = self._consensus.clock()
         if write.before is not None:
             write.before.since = write.since
@@ -206,11 +207,16 @@ class Proposals:
         # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
         if self._failure is not None and self._abandon(write):
             raise_copy(self._failure)
+        if is_call and not self.called:
+            self.called = True
+        if not later:
+            self.flush()
+
+    def flush(self) -> None:
+        """Have the node send the queued writes."""
         # Set this only if necessary: without the GIL, threads that set the same attribute wait for each other.
         if not self.waiting:
             self.waiting = True
-        if is_call and not self.called:
-            self.called = True
         self._wake()
 
     def give_up(self, write: Write) -> bool:

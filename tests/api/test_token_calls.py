@@ -37,6 +37,13 @@ async def take_job(d: Any, prefix: str, end: Any) -> None:
     await done(end(job))
 
 
+async def work_once(d: Any, key: str) -> None:
+    """`work` raises the `TypeError` once it has taken a job."""
+    result = None if isinstance(d, aio.AsyncDict) else (each for each in ())
+    with pytest.raises(TypeError, match="the handler has returned"):
+        await done(d.queue(key + "/jobs/").work(lambda job: result))
+
+
 async def with_lease(d: Any, key: str) -> None:
     await inside(d.lease(60), lambda lease: d.set(key, 1, lease=lease))
 
@@ -118,6 +125,8 @@ NAMING = {
     "Lock.locked": (READS, lambda d, k: blocking(d).lock(k).locked()),
     "Queue.put": (WRITES, lambda d, k: d.queue(k + "/jobs/").put(1, unique="once", delay=600)),
     "Queue.get": (WRITES, lambda d, k: take_job(d, k + "/jobs/", lambda job: job.done())),
+    "Queue.work": (WRITES, work_once),
+    "Queue.worker": (WRITES, lambda d, k: inside(d.queue(k + "/idle/").worker(print))),
     "Queue.retry": (WRITES, lambda d, k: d.queue(k + "/jobs/").retry(1)),
     "Queue.cancel": (WRITES, lambda d, k: d.queue(k + "/jobs/").cancel(1)),
     "Queue.destroy": (WRITES, lambda d, k: d.queue(k + "/jobs/").destroy()),

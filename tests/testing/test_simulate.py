@@ -195,7 +195,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
             refused.append(name)
         with pytest.raises(RuntimeError, match="coroutines"):
             d.sync["k"] = 2
-        for wait in (lambda jobs: jobs.put(1), lambda jobs: jobs.get()):
+        for wait in (lambda jobs: jobs.put(1), lambda jobs: jobs.get(), lambda jobs: jobs.worker(print)):
             with pytest.raises(RuntimeError, match="coroutines"):
                 wait(d.sync.queue("q/"))
         await d.barrier()

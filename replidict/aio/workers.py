@@ -1,0 +1,127 @@
+"""`Worker`, which runs the jobs of a queue in tasks. `api.workers` describes the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from inspect import isawaitable
+from typing import Any, Self
+
+from replidict.aio.calls import ended
+from replidict.aio.waiting import Driver, TaskWaiter
+from replidict.api.workers import BaseWorker, JobSource, Slot, running_in
+from replidict.errors import brief
+from replidict.options import Seconds
+from replidict.runtime.stop_signals import on_stop_signal
+
+
+class Worker(BaseWorker):
+    """Tasks that take jobs from a queue, and await a handler for each one. Created by `Queue.worker`.
+
+    Like `replidict.Worker`, but it is used with `async with`, and `stop` must be awaited.
+
+    Attributes:
+        error: The error that has ended this worker, or None. Errors of single jobs are only logged.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        queue: JobSource,
+        handler: Callable[[Any], Awaitable[object]],
+        concurrency: int,
+        grace: Seconds,
+    ) -> None:
+        super().__init__(queue, handler, concurrency, grace, driver.waiter)
+        self._task = asyncio.create_task(self._supervise(), name=f"worker {self._name}")
+
+    async def stop(self) -> None:
+        """Stop taking jobs, and wait up to `grace` seconds for those that are running.
+
+        Jobs that are still running then are given back without using up an attempt, their `job.lost` is set, and their
+        handlers are cancelled. The handlers get the dict's timeout to clean up. Cancelling this call ends the grace
+        period.
+
+        Idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the background.
+        """
+        self._begin_stop()
+        if running_in.get() is not self:
+            await ended(self._task, on_cancel=self._hurry)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.stop()
+
+    async def _work(self) -> None:
+        """Run until a signal arrives or the caller is cancelled. Raises the error that has ended the worker, if any."""
+        with on_stop_signal(self._interrupt):
+            await ended(self._task, on_cancel=self._interrupt)
+        if self.error is not None:
+            raise self.error
+
+    async def _supervise(self) -> None:
+        waiter = self._supervisor
+        assert isinstance(waiter, TaskWaiter)
+        tasks = [
+            asyncio.create_task(self._run(slot), name=f"worker {self._name} {number}")
+            for number, slot in enumerate(self._slots, 1)
+        ]
+        for slot, task in zip(self._slots, tasks, strict=True):
+            task.add_done_callback(lambda _, slot=slot: self._leave(slot))  # type: ignore[misc]
+        try:
+            await waiter.run(self._until_grace_ends())
+        finally:  # this task is cancelled when its event loop shuts down
+            self._begin_stop()
+            had_jobs = self._abandon()
+            for task in tasks:
+                if not task.cancelling():
+                    task.cancel()
+            try:
+                await waiter.run(self._settle(had_jobs))
+                await asyncio.wait(tasks, timeout=self._core.timeout)
+            finally:
+                self._ended.set()
+
+    async def _run(self, slot: Slot) -> None:
+        waiter = slot.waiter
+        assert isinstance(waiter, TaskWaiter)
+        running_in.set(self)
+        try:
+            while (job := await waiter.run(self._next(slot))) is not None:
+                await self._run_job(slot, job)
+        except Exception as error:  # noqa: BLE001 -- `work` raises it
+            self._fail(error)
+
+    async def _run_job(self, slot: Slot, job: AbstractAsyncContextManager[object]) -> None:
+        try:
+            async with job:
+                self._handled(slot, await self._call(slot, job), "await it in the handler")
+        except (Exception, asyncio.CancelledError) as error:
+            if _is_cancellation(error):
+                raise
+            self._log_failure(slot, job, error)
+
+    async def _call(self, slot: Slot, job: object) -> object:
+        result = self._handler(job)
+        if not isawaitable(result):
+            raise self._refuse(
+                slot,
+                f"the handler has returned {brief(result)}, which can't be awaited: write it with `async def`, or take "
+                "the queue from `a.sync`, whose workers are threads",
+            )
+        try:
+            return await result
+        except asyncio.CancelledError as error:
+            if _is_cancellation(error):
+                self._give_back(slot)
+            raise
+
+
+def _is_cancellation(error: BaseException) -> bool:
+    """Whether the error cancels the current task. A handler also raises `CancelledError` if it awaits another task that
+    was cancelled."""
+    task = asyncio.current_task()
+    return isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0

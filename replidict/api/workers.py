@@ -1,0 +1,372 @@
+"""`Worker`, which runs a queue's jobs in threads, and `BaseWorker`, which it shares with its asyncio counterpart.
+
+Rules:
+
+1. A worker has one `Slot` for each job that it can run at a time. Each slot has a thread or a task, which takes a job,
+   runs it in the job's `with` block, and repeats that.
+2. When a handler returns, the request for the next job is queued without waking the node. The end of the `with` block
+   then submits the write that finishes the job, and both go into one log entry.
+3. One more thread or task supervises the slots. Once the worker is stopping, it waits for the running jobs, and gives
+   back those that outlast the grace period. So stopping only sets a flag, which a signal handler may do.
+4. A slot stores its job before it reads `_stopping`. So either the slot gives the job back, or the supervisor sees it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, suppress
+from contextvars import ContextVar
+from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
+from math import inf
+from typing import Any, Protocol, Self
+
+from replidict.api.core import DictCore, Unpicklable
+from replidict.api.locks import Held, is_held, withdraw
+from replidict.copy.calls import NOTHING
+from replidict.copy.locks import JobRequest, JobSpec, LockRequest
+from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
+from replidict.errors import (
+    ClosedError,
+    DecodingError,
+    EncodingError,
+    LeaseLost,
+    NotCommitted,
+    ReplidictError,
+    SecurityError,
+    brief,
+)
+from replidict.machine.access.rights import Touch
+from replidict.operations.arguments import check_plain, check_runs, check_takes, number_of, seconds_of
+from replidict.options import Seconds
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.stop_signals import on_stop_signal
+from replidict.runtime.threads import Latch, await_exit, in_node_thread
+
+logger = Logger(__name__)
+
+GRACE = 30.0
+"""The default for `grace`, in seconds."""
+
+SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
+"""How long a slot waits after its request for a job has failed, in seconds. The pause doubles with each failure."""
+
+STOPPED = "its worker was stopped, and has given it back"
+
+USE_ASYNCIO = "take the queue from `d.aio`, whose workers await their handler"
+
+running_in: ContextVar[BaseWorker | None] = ContextVar("replidict.running_in", default=None)
+"""The worker whose handler this thread or task runs."""
+
+
+class JobSource(Protocol):
+    """What a worker needs of a queue."""
+
+    _core: DictCore[Any, Any]
+    _spec: JobSpec
+
+    def _take(
+        self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
+    ) -> Steps[Held]: ...
+
+    def _job(self, held: Held) -> Any: ...
+
+
+class Slot:
+    """The state of one thread or task that runs jobs."""
+
+    def __init__(self, waiter: Waiter) -> None:
+        self.waiter = waiter
+        self.held: Held | None = None
+        """The job that is running."""
+        self.ahead: LockRequest | None = None
+        """The request for the next job, until the slot begins to wait for that job (rule 2)."""
+        self.abandoned = False
+        """Set when the job has outlasted the grace period."""
+        self.over = False
+
+
+class BaseWorker(Unpicklable):
+    """The base class of `Worker` and of its asyncio counterpart."""
+
+    _instead = "open the directory there with share=True, and start a worker there"
+
+    def __init__(
+        self,
+        queue: JobSource,
+        handler: Callable[[Any], object],
+        concurrency: int,
+        grace: Seconds,
+        new_waiter: Callable[[], Waiter],
+    ) -> None:
+        """Raises `ValueError` or `TypeError` for invalid arguments, and `AccessDenied` if the token is known not to
+        cover the queue."""
+        check_runs(handler, "worker")
+        check_takes(handler, "worker", "the job")
+        jobs = "how many jobs may run at a time, at least 1"
+        if not number_of(concurrency, "concurrency", jobs):
+            raise ValueError(f"concurrency=0: must be {jobs}")
+        self._grace = seconds_of(grace, "grace")
+        self._queue, self._core, self._handler, self._name = queue, queue._core, handler, queue._spec.name
+        self._core.copy.check_access(Touch("entries", self._name))
+        self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
+        self._supervisor = new_waiter()
+        self._stopping = self._hurried = False
+        self._ended = Latch()
+        self.error: BaseException | None = None
+        """The error that has ended this worker, or None. Errors of single jobs are only logged."""
+
+    # -- any thread or signal handler ---------------------------------------------------------------------------------
+
+    def _begin_stop(self) -> None:
+        """Take no more jobs, and begin the grace period."""
+        self._stopping = True
+        for slot in self._slots:
+            slot.waiter.wake()
+        self._supervisor.wake()
+
+    def _hurry(self) -> None:
+        """Take no more jobs, and end the grace period."""
+        self._hurried = True
+        self._begin_stop()
+
+    def _interrupt(self) -> None:
+        """Begin to stop, or end the grace period if the worker is already stopping."""
+        self._hurried = self._stopping
+        self._begin_stop()
+
+    # -- slots --------------------------------------------------------------------------------------------------------
+
+    def _next(self, slot: Slot) -> Steps[Any]:
+        """Wait for a job, and return it. Returns None as soon as the worker is stopping."""
+        slot.held = None
+        with closing(self._take(slot)) as steps:  # closing the generator withdraws its request
+            try:
+                if not self._stopping:
+                    seconds = next(steps)
+                while not self._stopping:
+                    woken = yield seconds
+                    if not self._stopping:
+                        seconds = steps.send(woken)
+            except StopIteration as end:
+                return end.value
+        return None
+
+    def _take(self, slot: Slot) -> Steps[Any]:
+        waiter, pause = slot.waiter, SHORTEST_PAUSE
+        while True:
+            try:
+                if not waiter.copy.is_readable:
+                    yield from waiter.until_readable(inf)
+                ahead, slot.ahead = slot.ahead, None
+                slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
+                if not self._stopping and is_held(held):  # after an outage, the lease may already be overdue
+                    return self._queue._job(held)
+                withdraw(held)
+            except DecodingError as error:
+                logger.error("the worker of %r can't decode a job: %s", self._name, error)
+            except (NotCommitted, TimeoutError, EncodingError) as error:
+                if waiter.copy.failure is not None or isinstance(error, SecurityError | ClosedError):
+                    raise
+                logger.warning("the worker of %r got no job, and tries again in %g s: %s", self._name, pause, error)
+                yield from Pending(waiter).wait(pause)
+                pause = min(2 * pause, LONGEST_PAUSE)
+            slot.held = None
+            if self._stopping:
+                return None
+
+    def _handled(self, slot: Slot, result: object, instead: str) -> None:
+        """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
+        not been done, `instead` says what to change."""
+        if result is not None and (isawaitable(result) or isgenerator(result) or isasyncgen(result)):
+            if iscoroutine(result):
+                result.close()
+            raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
+        if not self._stopping:
+            locks, spec = self._core.copy.locks, self._queue._spec
+            slot.ahead = request = locks.request(spec, slot.waiter.wake)
+            try:
+                locks.ask(request, spec, True, later=True)
+            except ReplidictError:  # the dict is closing, which `_next` will report
+                self._drop_ahead(slot)
+
+    def _refuse(self, slot: Slot, why: str) -> TypeError:
+        """End the worker because its handler is of the wrong kind. Otherwise it would use up the attempts of all jobs.
+        Returns the error to raise."""
+        error = TypeError(why)
+        self._give_back(slot)
+        self._fail(error)
+        return error
+
+    def _log_failure(self, slot: Slot, job: Any, error: BaseException) -> None:
+        """Log the error that a job's `with` block has just raised."""
+        if error is not self.error and not (slot.abandoned and isinstance(error, LeaseLost | ClosedError)):
+            logger.exception("attempt %d at job %d of %r has failed", job.attempts, job.number, self._name)
+
+    def _fail(self, error: BaseException) -> None:
+        """End the worker because of an error that would not go away."""
+        if self.error is None and not (self._stopping and isinstance(error, ClosedError)):
+            self.error = error
+            if threading.main_thread().is_alive():  # otherwise the program has ended, which closes the dict
+                logger.error("the worker of %r has ended: %s: %s", self._name, type(error).__name__, error)
+        self._begin_stop()
+
+    def _leave(self, slot: Slot) -> None:
+        """Call this when the thread or task of a slot ends."""
+        self._drop_ahead(slot)
+        slot.held, slot.over = None, True
+        self._begin_stop()
+
+    def _drop_ahead(self, slot: Slot) -> None:
+        request, slot.ahead = slot.ahead, None
+        if request is not None:
+            self._core.copy.locks.withdraw(request)
+
+    def _give_back(self, slot: Slot) -> bool:
+        """Give a slot's job back without counting the attempt. Returns whether the slot still had a job."""
+        self._drop_ahead(slot)
+        if (held := slot.held) is None:
+            return False
+        slot.abandoned, request = True, held._request
+        assert isinstance(request, JobRequest)
+        return self._core.copy.locks.take_back(request, STOPPED)
+
+    # -- supervisor ---------------------------------------------------------------------------------------------------
+
+    def _until_grace_ends(self) -> Steps[None]:
+        """Wait until the worker is stopping, and its jobs have ended or have had their grace period."""
+        while not self._stopping:
+            yield None
+        yield from self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace)
+
+    def _abandon(self) -> bool:
+        """Give back the jobs that are still running. Returns whether there were any."""
+        count = sum(map(self._give_back, self._slots))
+        if count:
+            logger.warning("the worker of %r has stopped, and gives back %d unfinished job(s)", self._name, count)
+        return bool(count)
+
+    def _settle(self, had_jobs: bool) -> Steps[None]:
+        """Wait until the cluster has ended the worker's requests, because the process may exit next. An idle worker
+        doesn't wait for the end of an outage."""
+        seconds = self._core.timeout
+        yield from self._until(lambda: all(slot.over or slot.abandoned for slot in self._slots), seconds)
+        with suppress(ReplidictError):
+            if had_jobs or self._core.copy.status().leader is not None:
+                yield from self._supervisor.write(NOTHING, seconds)  # writes are applied in order
+            return
+        if had_jobs:
+            logger.warning(
+                "the cluster has not confirmed that the jobs of %r were given back. If this process ends first, each "
+                "of them loses an attempt",
+                self._name,
+            )
+
+    def _until(self, condition: Callable[[], bool], seconds: float) -> Steps[None]:
+        clock = self._core.copy.clock
+        deadline = clock() + seconds
+        while not condition() and (left := deadline - clock()) > 0:
+            yield left
+
+    def __repr__(self) -> str:
+        state = "stopped" if self._ended.is_set else "stopping" if self._stopping else "running"
+        return f"<{type(self).__name__} of {self._name!r}, {state}>"
+
+
+class Worker(BaseWorker):
+    """Threads that take jobs from a queue, and call a handler for each one. Created by `Queue.worker`.
+
+    The worker runs until `stop` is called, or its `with` block ends. It outlasts failing jobs, outages and failovers.
+    It ends by itself only if it can't go on, for instance because the dict was closed or its token was revoked. That
+    error is logged, and stored in `error`.
+
+    Attributes:
+        error: The error that has ended this worker, or None. Errors of single jobs are only logged.
+
+    Example:
+        >>> worker = d.queue("mails/").worker(print)
+        >>> worker.stop()
+        >>> worker
+        <Worker of 'mails/', stopped>
+    """
+
+    def __init__(self, queue: JobSource, handler: Callable[[Any], object], concurrency: int, grace: Seconds) -> None:
+        check_plain(handler, "worker", USE_ASYNCIO)
+        super().__init__(queue, handler, concurrency, grace, lambda: ThreadWaiter(queue._core.copy))
+        self._thread = threading.Thread(target=self._supervise, name=f"worker {self._name}", daemon=True)
+
+    def stop(self) -> None:
+        """Stop taking jobs, and wait up to `grace` seconds for those that are running.
+
+        Jobs that are still running then are given back without using up an attempt, and their `job.lost` is set. Their
+        threads run on, but don't keep the program from exiting. Ctrl-C ends the wait early.
+
+        Thread-safe and idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the
+        background.
+        """
+        self._begin_stop()
+        # The thread is not alive in a forked child.
+        if running_in.get() is self or in_node_thread() or not self._thread.is_alive():
+            return
+        try:
+            self._ended.wait()
+        except BaseException:  # raised by a signal handler
+            self._hurry()
+            raise
+        await_exit(self._thread)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()
+
+    def _start(self) -> Self:
+        self._core.run(self._launch)  # a simulated dict refuses this
+        return self
+
+    def _launch(self, waiter: Waiter) -> Steps[None]:
+        self._thread.start()
+        yield from ()
+
+    def _work(self) -> None:
+        """Run until a signal arrives. Raises the error that has ended the worker, if any."""
+        with on_stop_signal(self._interrupt), self:
+            self._start()._ended.wait()
+        if self.error is not None:
+            raise self.error
+
+    def _supervise(self) -> None:
+        waiter = self._supervisor
+        assert isinstance(waiter, ThreadWaiter)
+        try:
+            for number, slot in enumerate(self._slots, 1):
+                name = f"worker {self._name} {number}"
+                try:
+                    threading.Thread(target=self._run, args=[slot], name=name, daemon=True).start()
+                except RuntimeError as error:  # no more threads can be started
+                    self._fail(error)
+                    self._leave(slot)
+            waiter.run(self._until_grace_ends())
+            waiter.run(self._settle(self._abandon()))
+        finally:
+            self._ended.set()
+
+    def _run(self, slot: Slot) -> None:
+        waiter = slot.waiter
+        assert isinstance(waiter, ThreadWaiter)
+        running_in.set(self)
+        try:
+            while (job := waiter.run(self._next(slot))) is not None:
+                self._run_job(slot, job)
+        except BaseException as error:  # noqa: BLE001 -- `work` raises it, including a handler's SystemExit
+            self._fail(error)
+        finally:
+            self._leave(slot)
+
+    def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
+        try:
+            with job:
+                self._handled(slot, self._handler(job), USE_ASYNCIO)
+        except Exception as error:  # noqa: BLE001 -- it is logged
+            self._log_failure(slot, job, error)

@@ -1,0 +1,452 @@
+"""Workers in threads and in tasks. Tests with the fixture `start` run with both."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from queue import SimpleQueue
+
+import pytest
+
+from replidict import AccessDenied, ClosedError, NotCommitted, Options, ReplicatedDict, ReplidictError
+from replidict.testing import Cluster
+from replidict.testing.cluster import free_addresses
+from tests.support.aio import in_a_loop, until
+from tests.support.clusters import QUICK, standing_still, wait_until
+from tests.support.internals import copy_of
+from tests.support.wire import SECRET
+
+
+@pytest.fixture(params=["threads", "tasks"])
+def start(request):
+    """`with start(d, handler, ...)` runs a worker for the queue "jobs/". The handler is a plain function."""
+
+    @contextmanager
+    def in_threads(d, handler, queue=(), **arguments):
+        with d.queue("jobs/", **dict(queue)).worker(handler, **arguments) as worker:
+            yield worker
+
+    @contextmanager
+    def in_tasks(d, handler, queue=(), **arguments):
+        started, over = SimpleQueue(), threading.Event()
+
+        async def work():
+            jobs = d.aio.queue("jobs/", **dict(queue))
+            async with jobs.worker(partial(asyncio.to_thread, handler), **arguments) as worker:
+                started.put(worker)
+                await asyncio.to_thread(over.wait)
+
+        with ThreadPoolExecutor(1) as pool:
+            result = pool.submit(asyncio.run, work())
+            try:
+                yield started.get(timeout=60)
+            finally:
+                over.set()
+                result.result()
+
+    return in_threads if request.param == "threads" else in_tasks
+
+
+def states(d):
+    return [(job.state, job.attempts) for job in d.queue("jobs/").scan()]
+
+
+def put(d, *values):
+    with d.transaction() as t:
+        for value in values:
+            d.queue("jobs/").put(value, t)
+
+
+def until_done(d):
+    wait_until(lambda: not len(d.queue("jobs/")), "no job is left to run")
+
+
+def until_waiting(d, count=1):
+    wait_until(lambda: len(copy_of(d).machine.coordination.queues.waiting) == count, "the worker waits")
+
+
+# -- running jobs ------------------------------------------------------------------------------------------------------
+
+
+def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog):
+    """A job is removed if its handler returns, and retried after the backoff if it raises. Errors are logged."""
+    d, seen, rests = dict_of_module.sub(f"{request.node.name}/"), [], []
+
+    def handle(job):
+        seen.append(1 / job.value)
+
+    put(d, 1, 0, 2)
+    with start(d, handle, {"max_attempts": 3, "backoff": lambda attempts: rests.append(attempts) or 0}):
+        until_done(d)
+        put(d, 4)
+        until_done(d)
+    assert (seen, rests, states(d)) == ([1, 0.5, 0.25], [1, 2], [("failed", 3)])
+    assert d.queue("jobs/").scan()[0].error.startswith("ZeroDivisionError")
+    assert [each.exc_info[0] for each in caplog.records if "at job 2 of" in each.message] == [ZeroDivisionError] * 3
+
+
+def test_a_handler_may_end_its_job_itself(d):
+    def handle(job):
+        if job.value == "fail":
+            job.fail("no")
+        elif job.value == "later":
+            job.give_back(3600)
+        else:
+            d.transact(lambda t: (t.increment("results"), job.done(t)))
+
+    put(d, "store", "fail", "later", "store")
+    with d.queue("jobs/").worker(handle):
+        wait_until(lambda: d.get("results") == 2, "both results are stored")
+    assert states(d) == [("failed", 1), ("delayed", 1)]
+
+
+def test_jobs_run_side_by_side(d, start):
+    together = threading.Barrier(3, timeout=60)
+    put(d, *range(6))
+    with start(d, lambda job: together.wait(), concurrency=3):
+        until_done(d)
+    assert not together.broken
+
+
+@dataclass
+class Mail:
+    to: str
+
+
+def test_a_job_that_does_not_fit_the_type_is_skipped(d, start, caplog):
+    seen = []
+    put(d, 7, {"to": "ann"})
+    with start(d, lambda job: seen.append(job.value), {"type": Mail, "max_attempts": 1}):
+        until_done(d)
+    assert (seen, states(d)) == ([Mail("ann")], [("failed", 1)])
+    assert "can't decode a job" in caplog.text
+
+
+@pytest.mark.parametrize(("limits", "most"), [({}, 1.3), ({"max_attempts": 3}, 1.3), ({"time_limit": 600}, 2.3)])
+def test_finishing_and_taking_share_a_log_entry(d, start, limits, most):
+    put(d, *range(100))
+    before = d.status().applied_index
+    with start(d, lambda job: None, limits):
+        until_done(d)
+    assert d.status().applied_index - before <= 100 * most
+
+
+# -- wrong handlers and arguments --------------------------------------------------------------------------------------
+
+
+async def send(job):
+    pass
+
+
+class Sender:
+    async def __call__(self, job):
+        pass
+
+
+class Awaitable:
+    def __await__(self):
+        yield
+
+
+@pytest.mark.parametrize("handler", [send, partial(send), Sender(), lambda: None, lambda job: (yield)])
+def test_threads_refuse_a_handler_that_they_cannot_run(d, handler):
+    for call in (d.queue("jobs/").work, d.queue("jobs/").worker):
+        with pytest.raises(TypeError, match=r"coroutine function|does not take|generator function"):
+            call(handler)
+
+
+@pytest.mark.parametrize("handler", [lambda job: send(job), lambda job: Awaitable(), partial(Sender())])
+def test_a_job_whose_handler_returns_an_awaitable_is_not_done(d, handler):
+    """The worker ends, instead of using up the attempts of every job."""
+    put(d, 1, 2)
+    with pytest.raises(TypeError, match=r"d\.aio"):
+        d.queue("jobs/", max_attempts=1).work(handler)
+    assert states(d) == [("waiting", 0)] * 2
+
+
+@in_a_loop
+async def test_tasks_refuse_a_handler_that_is_not_awaited_to_its_end(d):
+    async def forgets_to_await(job):
+        return send(job)
+
+    put(d, 1)
+    for handler in (forgets_to_await, lambda job: None):
+        with pytest.raises(TypeError, match="the handler has returned"):
+            await d.aio.queue("jobs/").work(handler)
+        assert states(d) == [("waiting", 0)]
+
+
+@pytest.mark.parametrize("wrong", [{"concurrency": 0}, {"concurrency": 1.5}, {"grace": -1}, {"grace": None}])
+def test_invalid_arguments(d, wrong):
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        d.queue("jobs/").worker(print, **wrong)
+
+
+# -- stopping ----------------------------------------------------------------------------------------------------------
+
+
+def test_stop_waits_for_running_jobs_and_takes_no_more(d, start):
+    begun = threading.Event()
+
+    def handle(job):
+        begun.set()
+        wait_until(lambda: "stopping" in repr(worker), "the worker is stopping")
+
+    with start(d, handle, grace=600) as worker:
+        put(d, 1, 2)
+        assert begun.wait(60)
+    assert states(d) == [("waiting", 0)] and "stopped" in repr(worker)
+
+
+def test_after_the_grace_a_job_is_given_back_without_an_attempt(dict_of_module, start, request):
+    d, running = dict_of_module.sub(f"{request.node.name}/"), SimpleQueue()
+    put(d, 1)
+    with start(d, lambda job: (running.put(job), job.lost.wait(60)), {"max_attempts": 1}, grace=0.01, concurrency=2):
+        job = running.get(timeout=60)
+    assert job.lost.is_set() and states(d) == [("waiting", 0)]
+
+
+def test_a_job_that_is_taken_as_the_stop_comes_is_not_run(d):
+    """The request for the second job is on its way when the worker is stopped."""
+    seen, go_on = [], threading.Event()
+    put(d, 1, 2)
+    with d.queue("jobs/", max_attempts=1).worker(lambda job: (seen.append(job.value), go_on.wait(60))) as worker:
+        wait_until(lambda: seen, "the first job runs")
+        with standing_still(d):
+            go_on.set()
+            wait_until(lambda: len(copy_of(d).locks.open) == 2, "the next job is requested")
+            worker._begin_stop()
+    assert (seen, states(d)) == ([1], [("waiting", 0)])
+
+
+def test_a_handler_may_stop_its_worker(d):
+    with d.queue("jobs/").worker(lambda job: worker.stop()) as worker:
+        put(d, 1, 2)
+        wait_until(lambda: "stopped" in repr(worker), "the worker has stopped")
+    assert states(d) == [("waiting", 0)]
+
+
+def test_a_handler_that_exits_ends_work(d):
+    put(d, 1)
+    with pytest.raises(SystemExit):
+        d.queue("jobs/").work(lambda job: sys.exit(3))
+    assert states(d) == [("waiting", 1)]
+
+
+@in_a_loop
+async def test_cancelling_work_stops_it_and_cancelling_again_cancels_the_handlers(d):
+    running, cleaned = [], []
+
+    async def handle(job):
+        running.append(job)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            cleaned.append(job.lost.is_set())
+
+    put(d, 1)
+    work = asyncio.create_task(d.aio.queue("jobs/").work(handle, grace=600))
+    await until(lambda: running, "the job runs")
+    work.cancel()
+    await d.aio.set("time", "passes")
+    assert not work.done() and states(d) == [("running", 1)]
+    work.cancel()
+    await asyncio.wait([work])
+    assert work.cancelled() and cleaned == [True] and states(d) == [("waiting", 0)]
+
+
+def test_the_end_of_an_event_loop_uses_no_attempt(d):
+    async def main():
+        d.aio.queue("jobs/").worker(lambda job: asyncio.Event().wait())
+        await until(lambda: states(d) == [("running", 1)], "the job runs")
+
+    put(d, 1)
+    asyncio.run(main())
+    wait_until(lambda: states(d) == [("waiting", 0)], "the job is given back")
+
+
+@in_a_loop
+async def test_a_cancelled_subtask_only_fails_its_job(d):
+    async def handle(job):
+        if job.attempts == 1:
+            task = asyncio.create_task(asyncio.sleep(600))
+            task.cancel()
+            await task
+
+    put(d, 1)
+    async with d.aio.queue("jobs/").worker(handle):
+        await until(lambda: not states(d), "the second attempt succeeds")
+
+
+# -- signals -----------------------------------------------------------------------------------------------------------
+
+
+def handlers():
+    return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+
+
+def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
+    def handle(job):
+        threads = threading.active_count()
+        os.kill(os.getpid(), signal.SIGINT)
+        wait_until(lambda: threading.active_count() < threads, "the idle thread has ended")
+        os.kill(os.getpid(), signal.SIGINT)
+        job.lost.wait(60)
+
+    before, jobs = handlers(), d.queue("jobs/")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
+        jobs.work(handle, concurrency=2, grace=600)
+    assert handlers() == before and states(d) == [("waiting", 0)]
+
+
+@in_a_loop
+async def test_one_signal_stops_all_calls_of_work(d):
+    """This includes a call in another thread. The earlier handlers are back afterwards."""
+    before = handlers()
+    calls = asyncio.gather(
+        d.aio.queue("a/").work(send), d.aio.queue("b/").work(send), asyncio.to_thread(d.queue("c/").work, print)
+    )
+    await asyncio.to_thread(until_waiting, d, 3)
+    signal.raise_signal(signal.SIGINT)
+    await calls
+    assert handlers() == before
+
+
+PROGRAM = """
+import multiprocessing, sys, time, warnings
+from replidict import Options, ReplicatedDict
+
+def handle(job):
+    warnings.simplefilter("ignore")
+    context = multiprocessing.get_context("fork")
+    begun = context.Event()
+    child = context.Process(target=lambda: (begun.set(), time.sleep(60)))
+    child.start()
+    begun.wait()
+    child.terminate()
+    child.join()
+    print(child.exitcode, flush=True)
+    time.sleep(600)
+
+d = ReplicatedDict(sys.argv[1], options=Options(durability="process"))
+d.queue("jobs/").put(1)
+d.queue("jobs/", max_attempts=1).work(handle, grace=0.05)
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM")
+def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
+    """The process exits although its handler is still asleep. A child that the handler forks still dies of SIGTERM."""
+    with subprocess.Popen([sys.executable, "-c", PROGRAM, tmp_path], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == f"{-signal.SIGTERM}\n"
+            process.terminate()
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+    with ReplicatedDict(tmp_path) as d:
+        assert states(d) == [("waiting", 0)]
+
+
+# -- faults ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
+    """Its requests from the outage are answered on a lease that is overdue by then. That costs no attempt."""
+    seen = []
+    with Cluster(timeout=60) as cluster:
+        mine, other, third = ((cluster.leader() + step) % 3 for step in (1, 0, 2))
+        d = cluster[mine]
+        with start(d, lambda job: seen.append((job.value, job.attempts)), {"max_attempts": 1}, concurrency=2) as worker:
+            until_waiting(d, 2)
+            cluster.partition([mine], [other, third])
+            put(cluster[other], "meanwhile")
+            for _ in range(6):
+                cluster.clock.advance(10)
+                wait_until(lambda: len(copy_of(d).locks.open) == 2, "the worker asks again")
+            cluster.heal()
+            wait_until(lambda: seen or states(d) == [("failed", 1)], "the job is taken")
+            until_done(d)
+            cluster.kill(other)
+            put(cluster[third], "afterwards")
+            until_done(cluster[third])
+        assert (seen, worker.error) == ([("meanwhile", 1), ("afterwards", 1)], None)
+
+
+def test_a_worker_outlasts_a_lost_lease(start, caplog):
+    attempts = []
+    with Cluster(1, timeout=600) as cluster:
+
+        def handle(job):
+            attempts.append(job.attempts)
+            if job.attempts == 1:
+                cluster.clock.advance(11)
+
+        put(cluster[0], 1)
+        with start(cluster[0], handle):
+            until_done(cluster[0])
+    assert attempts == [1, 2] and "LeaseLost" in caplog.text
+
+
+def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
+    """The write that creates the queue fails."""
+    proposals = copy_of(d).proposals
+
+    def refuse_once(write):
+        proposals.intercept = None
+        raise NotCommitted("no majority")
+
+    proposals.intercept = refuse_once
+    with start(d, lambda job: None):
+        until_waiting(d)
+    assert "tries again" in caplog.text
+
+
+def test_a_worker_drains_a_full_dict(tmp_path, start):
+    with ReplicatedDict(tmp_path, options=Options(durability="process", max_dict_bytes=2**20), timeout=60) as d:
+        with pytest.raises(NotCommitted, match="full"):
+            while True:
+                put(d, bytes(100_000))
+        with start(d, lambda job: job.number == job.attempts == 1 and d.set("more", bytes(500_000))):
+            until_done(d)
+
+
+def test_work_raises_when_the_dict_is_closed(open_dict, caplog):
+    with ThreadPoolExecutor(1) as pool:
+        with open_dict() as d:
+            put(d, 1)
+            work = pool.submit(d.queue("jobs/").work, lambda job: None, concurrency=2)
+            until_done(d)
+        assert isinstance(work.exception(60), ClosedError)
+    assert caplog.text.count("the worker of 'jobs/' has ended: ClosedError") == 1
+
+
+def test_a_worker_for_a_stream_ends(d, start):
+    d.stream("jobs/").append(1)
+    with start(d, print) as worker:
+        wait_until(lambda: "stopped" in repr(worker), "the worker has ended")
+    assert isinstance(worker.error, ReplidictError) and "stream" in str(worker.error)
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_a_worker_runs_until_its_token_is_revoked(tmp_path, start, copy):
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path, address=address, secret=SECRET, options=QUICK, timeout=60) as node:
+        token = node.create_token("worker", write="jobs/")
+        with ReplicatedDict.connect(address, token=token, copy=copy, timeout=60) as d:
+            with start(d, lambda job: None) as worker:
+                put(node, 1, 2)
+                until_done(node)
+                node.revoke_token("worker")
+                wait_until(lambda: "stopped" in repr(worker), "the worker has ended")
+            assert isinstance(worker.error, AccessDenied)
