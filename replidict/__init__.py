@@ -13,6 +13,7 @@ from replidict.api.locks import Held, Lock, Semaphore
 from replidict.api.queues import Job, JobCounts, JobInfo, Queue
 from replidict.api.registrations import Registration
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
+from replidict.api.schedules import Schedule
 from replidict.api.streams import Entry, Following, Stream
 from replidict.api.transaction import Transaction
 from replidict.api.views import Versioned
@@ -86,6 +87,7 @@ __all__ = [
     "ReplicatedDict",
     "ReplidictError",
     "Reverted",
+    "Schedule",
     "SecurityError",
     "Semaphore",
     "Status",

@@ -36,7 +36,7 @@ LAYERS = [
     ["contrib"],
     ["aio"],
     ["api"],
-    ["sharing"],
+    ["sharing", "schedules"],
     ["server", "remote"],
     ["node", "operations"],
     ["copy"],
@@ -56,10 +56,14 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
-    "command": {"api", "operations.revert", "archive", "client", "protocol", "storage", "machine"},
+    "command": {"api", "schedules.records", "operations.revert", "archive", "client", "protocol", "storage", "machine"},
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
-    "aio": {"api", "operations", "copy", "storage.backup", "machine"},
-    "api": {"aio", "sharing", "server", "remote", "operations", "copy", "archive", "storage", "machine", "protocol"},
+    "aio": {"api", "schedules", "operations", "copy", "storage.backup", "machine"},
+    "api": {
+        "aio", "sharing", "schedules", "server", "remote", "operations", "copy", "archive", "storage", "machine",
+        "protocol",
+    },
+    "schedules": {"operations", "copy", "machine"},
     "sharing": {"server", "remote", "archive.urls", "storage", "transport", "machine", "protocol"},
     "remote": {"copy", "client", "storage", "transport", "machine", "protocol"},
     "operations": {"copy", "machine", "protocol"},
@@ -68,7 +72,7 @@ MAY_IMPORT = {
     "archive": {"storage", "machine", "protocol"},
     "storage": {"machine", "protocol"},
     "machine": {"protocol"},
-}
+}  # fmt: skip
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
 the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
 
@@ -102,6 +106,7 @@ FOR_COROUTINES_TOO = {
     "Lock": ["aio.locks", "api.locks"],
     "Queue": ["aio.queues", "api.queues"],
     "Registration": ["aio.registrations", "api.registrations"],
+    "Schedule": ["aio.schedules", "api.schedules"],
     "Stream": ["aio.queues", "api.streams"],
     "Watch": ["aio.watch", "api.watch"],
     "Worker": ["aio.workers", "api.workers"],
@@ -284,7 +289,7 @@ def test_no_import_is_circular() -> None:
 @pytest.mark.parametrize("module", ["replidict", "replidict.command.main"])
 def test_the_extra_is_extra(module: str) -> None:
     """The package and the command start without HTTP, the packages of `replidict[serve]`, and the adapters."""
-    extra = ["replidict.http", "starlette", "uvicorn", "h11", "anyio", "prometheus_client"]
+    extra = ["replidict.http", "starlette", "uvicorn", "h11", "anyio", "prometheus_client", "cronsim"]
     extra += ["replidict.contrib", *sorted(name for names in EXTRAS.values() for name in names)]
     program = f"import sys, {module}; print([name for name in {extra} if name in sys.modules])"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stdout == "[]\n"
@@ -454,5 +459,6 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
     allowed = {"runtime.logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
     allowed.add("runtime.systemd")  # for the main threads of `serve` and Patroni
+    allowed.add("schedules.loop")  # runs in a thread or task of the program
     allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
     assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed

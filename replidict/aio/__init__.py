@@ -6,6 +6,7 @@ from replidict.aio.leases import Lease
 from replidict.aio.locks import Lock
 from replidict.aio.queues import Following, Job, Queue, Stream
 from replidict.aio.registrations import Registration
+from replidict.aio.schedules import Schedule
 from replidict.aio.watch import Watch
 from replidict.aio.workers import Worker
 
@@ -18,6 +19,7 @@ __all__ = [
     "Lock",
     "Queue",
     "Registration",
+    "Schedule",
     "Stream",
     "Watch",
     "Worker",

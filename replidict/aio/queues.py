@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
+from datetime import datetime
 from functools import partial
 from typing import Any, Generic, Protocol, Self, overload
 
 from replidict.aio.calls import Taking
+from replidict.aio.schedules import Schedule
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
 from replidict.aio.workers import Worker
@@ -19,6 +21,7 @@ from replidict.api.workers import GRACE
 from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
 from replidict.options import Seconds
+from replidict.schedules.due_times import DueTimes, Zone
 
 
 class HasDriver(HasCore[V], Protocol[V]):
@@ -277,6 +280,26 @@ class Queue(BaseQueue[V]):
         """Remove a job, whatever its state. See `replidict.Queue.cancel`."""
         return await self._driver.run(self._change, cmd.CancelJob, number, timeout)
 
+    def schedule(
+        self,
+        name: str,
+        value: V | Callable[[datetime], V | Awaitable[V]],
+        *,
+        cron: str | None = None,
+        every: Seconds | None = None,
+        timezone: Zone = "UTC",
+    ) -> Taking[Schedule]:
+        """Put a job at each due time, from a task: `async with jobs.schedule(...)`, or `await jobs.schedule(...)`.
+
+        `value` may also be a coroutine function. See `replidict.Queue.schedule` for arguments and errors.
+        """
+        schedule = Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone))
+        return Taking(lambda: schedule._open(self._driver))
+
+    async def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Remove the record of a schedule that is no longer wanted. See `replidict.Queue.unschedule`."""
+        return await self._driver.run(self._unschedule, name, timeout)
+
     async def destroy(self, *, timeout: Seconds | None = None) -> None:
-        """Remove all jobs, and the queue's counter. See `replidict.Queue.destroy`."""
+        """Remove all jobs, the records of the schedules, and the queue's counter. See `replidict.Queue.destroy`."""
         await self._driver.run(self._destroy, timeout)

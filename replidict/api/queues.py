@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
 from inspect import iscoroutinefunction
 from math import inf
 from queue import Empty
@@ -12,6 +13,7 @@ from typing import Any, Generic, NamedTuple, Self, overload
 
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
+from replidict.api.schedules import Schedule
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
 from replidict.api.workers import GRACE, Worker
 from replidict.copy.calls import Prepared, rounded, why_unanswered
@@ -37,6 +39,8 @@ from replidict.operations.entries import STATES, check_state
 from replidict.operations.queues import adopting, change_job, destroy
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
+from replidict.schedules.due_times import DueTimes, Zone
+from replidict.schedules.loop import record_key, remove_record, remove_records
 
 logger = Logger(__name__)
 
@@ -536,7 +540,12 @@ class BaseQueue(Unpicklable, Generic[V]):
         return change_job(waiter, operation, self._core.seconds(timeout))
 
     def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
-        return destroy(waiter, self._prefix, True, self._core.seconds(timeout))
+        seconds = self._core.seconds(timeout)
+        yield from destroy(waiter, self._prefix, True, seconds)
+        yield from remove_records(waiter, self._prefix, seconds)
+
+    def _unschedule(self, waiter: Waiter, name: str, timeout: Seconds | None) -> Steps[bool]:
+        return remove_record(waiter, record_key(self._prefix, name, self._core.options), self._core.seconds(timeout))
 
     def _take(
         self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
@@ -746,8 +755,76 @@ class Queue(BaseQueue[V]):
         """
         return self._core.run(self._change, cmd.CancelJob, number, timeout)
 
+    def schedule(
+        self,
+        name: str,
+        value: V | Callable[[datetime], V],
+        *,
+        cron: str | None = None,
+        every: Seconds | None = None,
+        timezone: Zone = "UTC",
+    ) -> Schedule:
+        """Put a job at each due time, from a background thread, until the schedule or the dict is closed.
+
+        Any number of processes may open the same schedule. A due time never puts two jobs, and none is lost in a crash.
+        If times were missed, because no process was running or the cluster was down, one job is put, for the latest.
+        A new or changed schedule begins with its next due time.
+
+        The call writes the schedule's record. If there is no majority, or the dict is full, it logs a warning and
+        returns within the dict's timeout, and the schedule keeps trying.
+
+        Args:
+            name: Identifies the schedule within this queue, across processes and restarts.
+            value: The value of each job, or a function that takes the due time and returns the value. The due time is a
+                `datetime` in `timezone`. The function may run more than once for a due time, in several processes. If
+                it raises an error, the error is logged, and the function is called again after a backoff.
+            cron: A cron expression, such as "0 3 * * *" for every night at three.
+            every: Seconds between two due times, instead of `cron`. They count from the epoch, not from this call.
+            timezone: The time zone of `cron`, such as "Europe/Berlin".
+
+        Returns:
+            A `Schedule`, which can be used in a `with` block.
+
+        Raises:
+            ValueError: `name`, `cron`, `every` or `timezone` is invalid.
+            TypeError: The function is a coroutine function, or doesn't take the due time.
+            ReplidictError: This prefix is already used by a stream.
+            EncodingError, ClosedError, StorageError: As for `ReplicatedDict.set`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> with jobs.schedule("ping", "are you there?", every=0.1), jobs.get() as job:
+            ...     print(job.value)
+            are you there?
+        """
+        return Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone))
+
+    def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:
+        """Remove the record of a schedule that is no longer wanted. Jobs that it has put stay in the queue.
+
+        Close the schedule in all processes first. A process that still has it open continues, and writes the record
+        again.
+
+        Args:
+            name: The name of the schedule.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the queue had a schedule with this name.
+
+        Raises:
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.schedule("digest", "daily", cron="0 3 * * *").close()
+            >>> jobs.unschedule("digest"), jobs.unschedule("digest")
+            (True, False)
+        """
+        return self._core.run(self._unschedule, name, timeout)
+
     def destroy(self, *, timeout: Seconds | None = None) -> None:
-        """Remove all jobs, whatever their state, and the queue's counter. Numbers then start at 1 again.
+        """Remove all jobs in any state, the records of schedules, and the counter. Numbers then start at 1 again.
 
         A long queue is removed in several commands, so that other writes don't have to wait. If the call fails, some
         jobs may be left: call it again. The next `put` or `get` creates a new queue.

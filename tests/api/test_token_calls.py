@@ -32,6 +32,11 @@ async def inside(manager: Any, body: Any = lambda entered: None) -> Any:
         return await done(body(entered))
 
 
+async def open_schedule(d, prefix):
+    schedule = await done(d.queue(prefix).schedule("nightly", 1, every=10**9))
+    await done(schedule.close())
+
+
 async def take_job(d: Any, prefix: str, end: Any) -> None:
     job = await done(d.queue(prefix).get(timeout=60))
     await done(end(job))
@@ -129,6 +134,8 @@ NAMING = {
     "Queue.worker": (WRITES, lambda d, k: inside(d.queue(k + "/idle/").worker(print))),
     "Queue.retry": (WRITES, lambda d, k: d.queue(k + "/jobs/").retry(1)),
     "Queue.cancel": (WRITES, lambda d, k: d.queue(k + "/jobs/").cancel(1)),
+    "Queue.schedule": (WRITES, lambda d, k: open_schedule(d, k + "/jobs/")),
+    "Queue.unschedule": (WRITES, lambda d, k: d.queue(k + "/jobs/").unschedule("nightly")),
     "Queue.destroy": (WRITES, lambda d, k: d.queue(k + "/jobs/").destroy()),
     "Queue.counts": (READS, lambda d, k: blocking(d).queue(k + "/jobs/").counts()),
     "Queue.scan": (READS, lambda d, k: blocking(d).queue(k + "/jobs/").scan()),

@@ -38,6 +38,7 @@ NEVER_RAISES = {
     "Leadership.stop",
     "Lease.revoke",
     "Registration.close",
+    "Schedule.close",
     "ReplicatedDict.close",
     "ReplicatedDict.items",
     "ReplicatedDict.keys",

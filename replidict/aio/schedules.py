@@ -1,0 +1,57 @@
+"""`Schedule`: puts a job into a queue at each due time, from a task."""
+
+from __future__ import annotations
+
+import asyncio
+from inspect import isawaitable
+from typing import Self
+
+from replidict.aio.calls import ended
+from replidict.aio.waiting import Driver
+from replidict.api.schedules import BaseSchedule
+
+
+class Schedule(BaseSchedule):
+    """A schedule that this process follows in a task. Like `replidict.Schedule`, but `close` is a coroutine and the
+    context manager is asynchronous.
+
+    Example:
+        >>> async with a.queue("mails/").schedule("digest", "daily", cron="0 3 * * *") as schedule:
+        ...     print(schedule.next_run.timetz())
+        03:00:00+00:00
+    """
+
+    _task: asyncio.Task[None]
+
+    async def _open(self, driver: Driver) -> Self:
+        await driver.run(self._loop.open)
+        self._task = asyncio.get_running_loop().create_task(self._run(driver), name=f"schedule {self._name}")
+        return self
+
+    async def close(self) -> None:
+        """Stop following the schedule in this process. If the value's function is running, it is cancelled. See
+        `replidict.Schedule.close`."""
+        self._loop.stopping = True
+        if asyncio.current_task() is not self._task:
+            self._task.cancel()
+            await ended(self._task, self._timeout)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    async def _run(self, driver: Driver) -> None:
+        loop = self._loop
+        try:
+            while (due := await driver.run(loop.until_due)) is not None:
+                try:
+                    value = self._make(due)
+                    data = self._encode(await value if isawaitable(value) else value)
+                except Exception as error:  # noqa: BLE001 -- it is logged
+                    loop.note_no_value(due, error)
+                else:
+                    await driver.run(loop.put, data)
+        finally:
+            loop.stopping = True

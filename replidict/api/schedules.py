@@ -1,0 +1,107 @@
+"""`Schedule`: puts a job into a queue at each due time, from a thread."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, Self
+
+from replidict.api.core import DictCore, Unpicklable
+from replidict.copy.waiting import ThreadWaiter
+from replidict.operations.arguments import check_has_run, check_plain, check_takes
+from replidict.runtime.threads import Latch, in_node_thread
+from replidict.schedules.due_times import DueTimes
+from replidict.schedules.loop import ScheduleLoop
+
+USE_AIO = "use `d.aio.queue(...).schedule(...)`"
+
+
+class BaseSchedule(Unpicklable):
+    """The base class of `Schedule` and of its asyncio counterpart."""
+
+    _instead = "call schedule() there"
+
+    def __init__(self, core: DictCore[Any, Any], prefix: str, name: str, value: object, times: DueTimes) -> None:
+        """Raises `ValueError`, `TypeError` or `EncodingError` for invalid arguments."""
+        self._loop = ScheduleLoop(core.copy, core.codec.codec, core.options, core.timeout, prefix, name, times)
+        self._name, self._when, self._process, self._timeout = name, times.text, os.getpid(), core.timeout
+        self._encode: Callable[[Any], bytes]
+        self._make: Callable[[datetime], Any]
+        if callable(value):
+            check_takes(value, "schedule", "due")
+            self._make, self._encode = value, core.codec.encode
+        else:
+            data = core.codec.encode(value)
+            self._make, self._encode = lambda due: data, bytes
+
+    @property
+    def next_run(self) -> datetime | None:
+        """The next due time, in the schedule's time zone. None once the schedule or its dict is closed."""
+        return self._loop.next_run if self._process == os.getpid() else None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name!r}, {'closed' if self.next_run is None else self._when}>"
+
+
+class Schedule(BaseSchedule):
+    """A schedule that this process follows in a thread. Created by `Queue.schedule`.
+
+    It ends with `close`, at the end of its `with` block, or when the dict is closed. A child process that `os.fork`
+    creates does not inherit it.
+
+    Example:
+        >>> with d.queue("mails/").schedule("digest", "daily", cron="0 3 * * *") as schedule:
+        ...     print(schedule.next_run.timetz())
+        03:00:00+00:00
+    """
+
+    def __init__(self, core: DictCore[Any, Any], prefix: str, name: str, value: object, times: DueTimes) -> None:
+        if callable(value):
+            check_plain(value, "schedule", USE_AIO)
+        super().__init__(core, prefix, name, value, times)
+        core.run(self._loop.open)
+        self._core: object = core  # keeps the dict open until the schedule has ended
+        self._waiter, self._ended = ThreadWaiter(core.copy), Latch()
+        self._thread = threading.Thread(target=self._run, name=f"schedule {name}", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop following the schedule in this process. Thread-safe and idempotent.
+
+        Other processes continue. The record stays, so a later `Queue.schedule` continues where this one stopped. If the
+        value's function is running, the call waits for it, up to the dict's timeout.
+
+        Example:
+            >>> schedule = d.queue("mails/").schedule("digest", "daily", every=3600)
+            >>> schedule.close()
+            >>> print(schedule.next_run)
+            None
+        """
+        self._loop.stopping = True
+        self._waiter.end()
+        if self._thread.is_alive() and threading.get_ident() != self._thread.ident and not in_node_thread():
+            self._ended.wait(self._timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _run(self) -> None:
+        loop, waiter = self._loop, self._waiter
+        try:
+            while (due := waiter.run(loop.until_due(waiter))) is not None:
+                try:
+                    value = self._make(due)
+                    check_has_run(value, "schedule", USE_AIO)
+                    data = self._encode(value)
+                except Exception as error:  # noqa: BLE001 -- it is logged
+                    loop.note_no_value(due, error)
+                else:
+                    waiter.run(loop.put(waiter, data))
+        finally:
+            loop.stopping, self._core = True, None
+            self._ended.set()

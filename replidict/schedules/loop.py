@@ -1,0 +1,217 @@
+"""`ScheduleLoop`: waits for the due times of a schedule, and puts their jobs. A thread or a task runs its generators.
+
+Rules:
+
+1. The job and the record are written by one transaction, which commits only if the record is unchanged. So any number
+   of processes may try, and it is safe to try again after an unknown outcome.
+2. Before a job is put, the record is read linearizably, and only then the clock. So a process that waits out an outage
+   puts the latest time, not the one at which the outage began.
+3. Timers don't notice that the wall clock was set, or that the machine was suspended. So no sleep is longer than `NAP`.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from replidict.copy.calls import Prepared
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.queries import CountJobs, Find, Pairs, pack_text
+from replidict.copy.waiting import Steps, Waiter
+from replidict.errors import AccessDenied, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, brief
+from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Touch
+from replidict.machine.codec import Codec
+from replidict.machine.queues import DIGITS, is_numbered
+from replidict.operations.answers import asking
+from replidict.operations.arguments import encoded_key, text_of
+from replidict.operations.queues import adopting
+from replidict.options import Options
+from replidict.schedules.due_times import DueTimes
+from replidict.schedules.planner import Plan, Planner, is_ahead
+from replidict.schedules.records import decode_record, encode_record, records_of
+
+logger = logging.getLogger(__name__)
+
+NAP = 1.0
+"""How often the wall clock is read, in seconds (rule 3)."""
+
+READ_EVERY = 10.0
+"""How often the record is read while nothing is due, in seconds."""
+
+SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
+"""The backoff after an error, in seconds. It doubles with each error, but ends at the next due time."""
+
+
+def wall_clock() -> datetime:
+    """Return the time by this process's wall clock."""
+    return datetime.now(UTC)
+
+
+def record_key(prefix: str, name: str, options: Options) -> bytes:
+    """Return the encoded key of a schedule's record. Raises `ValueError` if the name is invalid."""
+    key = records_of(prefix) + text_of(name, "name", 1)
+    if is_numbered(key):
+        raise ValueError(f"name={brief(name)}: must not end with {DIGITS} digits, as the key of a job does")
+    return encoded_key(key, options)
+
+
+def remove_record(waiter: Waiter, key: bytes, seconds: float) -> Steps[bool]:
+    """Remove the record of a schedule. Returns whether there was one."""
+    return (yield from waiter.write(Prepared(cmd.Delete(key), len(key)), seconds)) is True
+
+
+def remove_records(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
+    """Remove the records of all schedules of a queue."""
+    under = records_of(prefix)
+    if (yield from asking(waiter, Pairs(pack_text(under), limit=1, values=False), seconds)).rows:
+        yield from waiter.write(Prepared(cmd.DeletePrefix(under), len(under)), seconds)
+
+
+class _Look(NamedTuple):
+    """A plan, and the record that it was made from."""
+
+    plan: Plan
+    revision: int | None
+    changes_record: bool
+
+
+class ScheduleLoop:
+    """One schedule in one process. Call `open`, and then `until_due` and `put` in turn."""
+
+    def __init__(
+        self, copy: DictCopy, codec: Codec, options: Options, seconds: float, prefix: str, name: str, times: DueTimes
+    ) -> None:
+        """`seconds` is the timeout of each read and write. Raises `ValueError` if `name` or `times` is invalid."""
+        self._copy, self._codec, self._seconds, self._prefix, self._times = copy, codec, seconds, prefix, times
+        self._key = record_key(prefix, name, options)
+        self.label = f"the schedule {name!r} of {prefix!r}"
+        now = wall_clock()
+        self._next = times.after(now)
+        self._planner = Planner(times, now)
+        self._look: _Look | None = None
+        self._pause = 0.0
+        self._trouble: type[BaseException] | None = None  # the kind of the last error, until a write succeeds
+        self._is_ahead = False
+        self.stopping = False
+        """Set this, and end the current wait, to make `until_due` return None."""
+
+    @property
+    def next_run(self) -> datetime | None:
+        """The next due time in the schedule's zone, or None if the schedule has ended."""
+        if self._has_ended:
+            return None
+        return max(self._next, self._times.after(wall_clock())).astimezone(self._times.zone)
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.stopping or self._copy.failure is not None
+
+    def open(self, waiter: Waiter) -> Steps[None]:
+        """Create the queue, and write the record if the schedule is new or has changed. If the cluster can't be
+        written right now, that is left to `until_due`."""
+        try:
+            yield from waiter.until_readable(self._seconds)
+            self._copy.check_access(Touch("entries", self._prefix))
+            yield from adopting(waiter, self._prefix, True, self._seconds)
+            yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
+            look = yield from self._read(waiter, may_put=False)
+            if look.changes_record and not (yield from self._write(waiter, look)):
+                look = yield from self._read(waiter, may_put=False)
+                if look.changes_record:
+                    yield from self._write(waiter, look)
+        except (NotCommitted, OutcomeUnknown, ReadTimeout) as error:
+            if isinstance(error, AccessDenied) or self._copy.failure is not None:
+                raise
+            self._note_trouble(error)
+
+    def until_due(self, waiter: Waiter) -> Steps[datetime | None]:
+        """Wait until a job must be put, and return its due time in the schedule's zone. Returns None if the schedule
+        has ended."""
+        if self._pause:
+            yield from self._sleep(self._pause, self._times.after(wall_clock()))
+        while not self._has_ended:
+            try:
+                look = yield from self._read(waiter)
+                if look.changes_record:
+                    self._look = look = yield from self._read(waiter, linearizable=True)
+                if look.plan.due is not None:
+                    return look.plan.due.astimezone(self._times.zone)
+                if look.changes_record:
+                    yield from self._write(waiter, look)
+                else:
+                    self._pause = 0.0
+                    yield from self._sleep(READ_EVERY, look.plan.next)
+            except (
+                ReplidictError,
+                OverflowError,
+                ValueError,
+            ) as error:  # the record may have times without a successor
+                self._note_trouble(error)
+                yield from self._sleep(self._pause, self._times.after(wall_clock()))
+        if not self.stopping:
+            logger.info("%s has ended: %s", self.label, self._copy.failure)
+        return None
+
+    def put(self, waiter: Waiter, value: bytes) -> Steps[None]:
+        """Put the job that `until_due` has asked for, unless another process has done so."""
+        assert self._look is not None
+        try:
+            if not self._has_ended:
+                yield from self._write(waiter, self._look, value)
+        except ReplidictError as error:
+            self._note_trouble(error)
+
+    def note_no_value(self, due: datetime, error: BaseException) -> None:
+        """Log that the value of a job could not be made. `until_due` will ask for it again after a backoff."""
+        logger.error("%s could not make the value for %s, and will try again", self.label, due, exc_info=error)
+        self._back_off()
+
+    def _note_trouble(self, error: Exception) -> None:
+        if type(error) is not self._trouble and not self._has_ended:
+            logger.warning("%s can't write now, and keeps trying: %s", self.label, error)
+        self._trouble = type(error)
+        self._back_off()
+
+    def _back_off(self) -> None:
+        self._pause = min(max(2 * self._pause, SHORTEST_PAUSE), LONGEST_PAUSE)
+
+    def _sleep(self, seconds: float, until: datetime) -> Steps[None]:
+        """Sleep for `seconds`, or until the wall clock shows `until`, whichever comes first."""
+        deadline = self._copy.clock() + seconds
+        while not self._has_ended:
+            left = min(deadline - self._copy.clock(), (until - wall_clock()).total_seconds())
+            if left <= 0:
+                return
+            yield min(left, NAP)
+
+    def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Look]:
+        row = next(iter((yield from asking(waiter, Find([self._key]), self._seconds, linearizable)).rows), None)
+        stored, now = None if row is None else decode_record(row.value, self._codec), wall_clock()
+        plan = self._planner.plan(stored, now, may_put=may_put)
+        self._next = plan.next
+        was_ahead, self._is_ahead = self._is_ahead, is_ahead(plan.record, now)
+        if self._is_ahead and not was_ahead:
+            logger.warning(
+                "%s has put a job for %s, but this machine's time is %s, so a clock is or was wrong. The next job is "
+                "due at %s. If that is too late, correct the clocks, and call unschedule() to reset the schedule",
+                self.label, plan.record.last, now, plan.next,
+            )  # fmt: skip
+        return _Look(plan, None if row is None else row.revision, plan.record != stored)
+
+    def _write(self, waiter: Waiter, look: _Look, value: bytes | None = None) -> Steps[bool]:
+        """Write the planned record, and put a job if there is a `value` (rule 1). Returns False after a conflict."""
+        data = encode_record(look.plan.record, self._codec)
+        writes: list[cmd.Write] = [cmd.Put(self._key, data)]
+        if value is not None:
+            writes.append(cmd.Enqueue(cmd.PutJob(self._prefix, value, 0, 0)))
+        yield from adopting(waiter, self._prefix, True, self._seconds)
+        size = 3 * len(self._key) + len(data) + len(value or b"") + 64
+        result = yield from waiter.write(
+            Prepared(cmd.Transact([(self._key, look.revision)], writes), size), self._seconds
+        )
+        self._pause, self._trouble = 0.0, None
+        if isinstance(result, int):
+            self._planner.note(look.plan.record)
+        return isinstance(result, int)

@@ -1,0 +1,95 @@
+"""`Planner`: decides from a schedule's record and the time whether a job is due, and what the record becomes. It reads
+no clock, and does no I/O.
+
+Rules:
+
+1. A due time puts a job only if it is later than the record's `last`, which it then becomes. Of several such times,
+   only the latest puts a job.
+2. A definition has no due times before it was first opened. The record remembers that moment across restarts.
+3. During a deploy, the old and the new definition both put their times, under rule 1. A process writes its definition
+   into the record once, on opening. It does so again only if nobody follows the definition that is there.
+4. A clock that was far ahead leaves `last` in the future, which would silence the schedule. So the record also has the
+   period that was skipped to get there. A process whose clock is in that period applies rule 1 to the period's start.
+5. If the record is removed or reverted, a running process writes back the one that it saw last.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from replidict.schedules.due_times import EPOCH, DueTimes
+from replidict.schedules.records import ScheduleRecord
+
+SKEW = timedelta(hours=1)
+"""If two clocks differ by more than this, one of them is taken to be wrong (rule 4)."""
+
+ABANDONED = timedelta(minutes=1)
+"""If the next time of a definition is overdue by this much, nobody follows it any more (rule 3)."""
+
+
+class Plan(NamedTuple):
+    """What a process should do now."""
+
+    record: ScheduleRecord
+    """What the record should be. If it differs from the stored one, it must be written."""
+    due: datetime | None
+    """The due time whose job must be put together with the record, if any."""
+    next: datetime
+    """The due time after that."""
+
+
+class Planner:
+    """Plans for one process that has a schedule open."""
+
+    def __init__(self, times: DueTimes, opened: datetime) -> None:
+        self._times, self._since = times, opened
+        self._seen: ScheduleRecord | None = None
+        self._is_announced = False  # whether the record has had this process's definition
+
+    def note(self, stored: ScheduleRecord) -> None:
+        """Learn from a record that was read or written."""
+        if self._seen is None or (stored.last or EPOCH) >= (self._seen.last or EPOCH):
+            self._seen = stored
+        if stored.when == self._times.text:
+            self._since, self._is_announced = min(self._since, stored.since), True
+
+    def plan(self, stored: ScheduleRecord | None, now: datetime, *, may_put: bool = True) -> Plan:
+        """Return what to do, given the stored record. Without `may_put`, a job that is due is left for later."""
+        times = self._times
+        if self._seen is not None and is_ahead(self._seen, now):
+            self._seen = None  # so that removing such a record repairs the schedule
+        if stored is not None:
+            self.note(stored)
+        if self._since > now + SKEW:
+            self._since = now
+        record = self._seen
+        last, skipped = (None, None) if record is None else (record.last, record.skipped)
+        period = skipped if skipped is not None and skipped[0] <= now < skipped[1] else None
+        done = max(self._since, (last or EPOCH) if period is None else period[0])
+        due = times.latest(done, now) if may_put else None
+        if due is not None and period is not None:
+            skipped = due, period[1]
+        elif due is not None:
+            if times.after(last or EPOCH) < due - SKEW:
+                skipped = last or EPOCH, due - SKEW
+            last = due
+        following = times.after(due or done)
+        if period is not None and last is not None and following >= period[1]:
+            following = times.after(last)
+        if record is None or self._describes(record, now, due or done):
+            return Plan(ScheduleRecord(times.text, self._since, following, last, skipped), due, following)
+        return Plan(replace(record, last=last, skipped=skipped), due, following)
+
+    def _describes(self, record: ScheduleRecord, now: datetime, done: datetime) -> bool:
+        """Whether this process should write its definition and its next time into the record (rule 3)."""
+        if record.when == self._times.text:
+            return record.next <= done or record.since > now + SKEW
+        return not self._is_announced or record.next < now - ABANDONED
+
+
+def is_ahead(record: ScheduleRecord, now: datetime) -> bool:
+    """Whether the record has a time that only a wrong clock can explain, in this process or in another."""
+    return record.last is not None and record.last > now + SKEW
