@@ -131,7 +131,7 @@ class Job(BaseJob[V]):
 
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        self._unawaited = steps = partial(self._give_back, delay=delay, count=count)
+        self._unawaited = steps = partial(self._give_back, delay=delay, count=count, error=self._handled())
         return self._give_back_or_fail(steps)
 
     def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,8 +35,10 @@ from replidict.errors import (
 )
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
+from replidict.machine.queues import GIVEN_BACK as NO_REASON
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.operations.entries import STATES, check_state
+from replidict.operations.job_errors import error_text
 from replidict.operations.queues import adopting, change_job, destroy
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
@@ -71,8 +74,8 @@ class JobInfo(NamedTuple, Generic[V]):
         attempts: How many times the job has been taken.
         priority: The priority that was passed to `put`.
         unique: The name that was passed to `put`, or None.
-        error: Why the last attempt did not succeed, or None: the class and message of an exception, the reason given
-            to `Job.fail`, or that the worker died or ran out of time.
+        error: Why the last attempt did not succeed, or None: the class and message of an exception and of its causes,
+            the reason given to `Job.fail`, or that the worker died or ran out of time.
     """
 
     number: int
@@ -90,18 +93,6 @@ FINISHED, GIVEN_BACK, FAILED, LOST = "finished", "given back", "marked as failed
 
 NOTHING_CHANGED = "Nothing was changed"
 NOT_COMMITTED = "the transaction that was to finish the job did not commit"
-
-
-def error_text(reason: str | BaseException) -> str:
-    """Return the text that is stored as a job's error."""
-    if isinstance(reason, BaseException):
-        try:
-            message = str(reason)
-        except Exception:  # noqa: BLE001 -- the job must be given back, whatever the program's exception does
-            message = ""
-        reason = f"{type(reason).__name__}: {message}" if message else type(reason).__name__
-    text = reason[: ERROR_MAX + 1].encode(errors="backslashreplace").decode()
-    return text if len(text) <= ERROR_MAX else text[: ERROR_MAX - 3] + "..."
 
 
 def rest_of(delay: Seconds) -> int:
@@ -128,9 +119,17 @@ class BaseJob(Unpicklable, Generic[V]):
         empty str. `FINISHED` never replaces the others, so that `done` never falsely reports success."""
         self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
+        self._not_committed = NOT_COMMITTED
+        """The job's error if that transaction has failed."""
+        self._unrelated = sys.exception()
+        """The exception that the program was already handling when it took the job."""
+        self._unexplained = False
+        """Whether `give_back` has ended the attempt without an error, which the `with` block may still raise."""
         try:
             self._value: V = self._decode()
         except BaseException as error:
+            if isinstance(error, Exception) and core.copy.feature_level.current >= cmd.PassJob.level:
+                core.copy.locks.note_undecodable(request)
             self._note_failure(error)
             withdraw(held)
             raise
@@ -141,9 +140,11 @@ class BaseJob(Unpicklable, Generic[V]):
         except DecodingError as error:
             # The usual advice is for a read, which changes nothing.
             why = str(error).rpartition(NOTHING_CHANGED)[0] or f"{error}. "
+            passes = self._core.copy.feature_level.current >= cmd.PassJob.level
+            unless = " unless a worker that hasn't tried it is waiting" if passes else ""
             error.args = (
-                f"{why}Job {self.number} was given back, and this counts as an attempt. Take it with a worker that can "
-                f"decode it, or remove it with cancel({self.number})",
+                f"{why}Job {self.number} was given back, and this counts as an attempt{unless}. Take it with a worker "
+                f"that can decode it, or remove it with cancel({self.number})",
             )
             raise
 
@@ -179,14 +180,29 @@ class BaseJob(Unpicklable, Generic[V]):
         self._check()
         state.jobs.append(cmd.FinishJob(self._job.item.key, self._request.number))
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
+        state.afterwards.append(self._note_outcome)
+
+    def _note_outcome(self) -> None:
+        """Called when the transaction that was passed to `done` ends."""
+        if (error := self._handled()) is not None:
+            self._not_committed = f"{NOT_COMMITTED}: {error_text(error, self._unrelated)}"
+
+    def _handled(self) -> BaseException | None:
+        """Return the exception that the caller is handling, if it was raised after the job was taken."""
+        error = sys.exception()
+        return None if error is self._unrelated else error
+
+    @property
+    def _is_last_attempt(self) -> bool:
+        return 0 < self._request.spec.max_attempts <= self.attempts
 
     def _note_failure(self, reason: str | BaseException) -> None:
         """Have the job given back with the queue's backoff, and with the reason, unless a member's release is too old
         to store that."""
         request, spec = self._request, self._request.spec
         if self._core.copy.feature_level.current >= cmd.EndAttempt.level:
-            request.failure = error_text(reason)
-        if spec.backoff is None or 0 < spec.max_attempts <= self.attempts:
+            request.failure = error_text(reason, self._unrelated)
+        if spec.backoff is None or self._is_last_attempt:
             return
         try:
             request.rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
@@ -206,8 +222,21 @@ class BaseJob(Unpicklable, Generic[V]):
                 self._ended = GIVEN_BACK
                 with suppress(ReplidictError):  # the block's own error is the one to raise
                     yield from release(waiter, self._held, self._core.timeout)
+            elif self._unexplained and isinstance(error, Exception):
+                yield from self._explain(waiter, error, wait=not has_waited)
         finally:
             self._leave(error)
+
+    def _explain(self, waiter: Waiter, error: Exception, wait: bool) -> Steps[None]:
+        """Record an error that the `with` block has raised after `give_back`."""
+        copy, text = self._core.copy, error_text(error, self._unrelated)
+        if copy.feature_level.current >= cmd.SetJobError.level:
+            applied = Pending(waiter)
+            operation = cmd.SetJobError(self._request.name, self.number, self.attempts, text)
+            copy.leases.submit_until_applied(operation, applied.finish)
+            if wait:
+                with suppress(ReplidictError):
+                    yield from applied.wait(self._core.timeout)
 
     def _leave(self, error: BaseException | None) -> bool:
         """Called at the end of the `with` block. If the block has raised an `error`, the job is given back. Returns
@@ -223,12 +252,12 @@ class BaseJob(Unpicklable, Generic[V]):
         # After a call of `give_back` or `fail`, don't remove the job, whatever that call's outcome.
         failed = error is not None or (t is None and self._sent in (GIVEN_BACK, FAILED))
         if t is not None and not t.over and not failed:
-            t.afterwards.append(lambda: self._leave(None))
+            t.afterwards.insert(0, lambda: self._leave(None))  # runs last
         elif failed or (t is not None and self._open):
             if self._open:
                 self._ended = GIVEN_BACK
                 if error is not None or t is not None:
-                    self._note_failure(NOT_COMMITTED if error is None else error)
+                    self._note_failure(self._not_committed if error is None else error)
             withdraw(self._held)
         return not failed and not self._ended and t is None
 
@@ -251,15 +280,24 @@ class BaseJob(Unpicklable, Generic[V]):
     def _finish(self, waiter: Waiter) -> Steps[None]:
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
 
-    def _give_back(self, waiter: Waiter, delay: Seconds, count: bool) -> Steps[None]:
-        number, rest_ms = self._request.number, rest_of(delay)
-        operation = cmd.GiveBackJob(number, rest_ms) if count else cmd.EndAttempt(number, rest_ms, count=False)
-        return self._end(waiter, operation, GIVEN_BACK)
+    def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
+        """`error` is the exception that the caller of `give_back` is handling."""
+        number, rest_ms, was_open = self._request.number, rest_of(delay), self._open
+        text = NO_REASON if count and self._is_last_attempt else None
+        if error is not None and (count or isinstance(error, Exception)):  # a shutdown is not the job's error
+            text = error_text(error, self._unrelated)
+        operation = cmd.GiveBackJob(number, rest_ms)
+        if not count or (text and self._core.copy.feature_level.current >= cmd.EndAttempt.level):
+            operation = cmd.EndAttempt(number, rest_ms, text, bool(count))
+        yield from self._end(waiter, operation, GIVEN_BACK)
+        if was_open:
+            self._unexplained = bool(count) and error is None
 
     def _fail(self, waiter: Waiter, reason: str | BaseException) -> Steps[None]:
         if not isinstance(reason, str | BaseException):
             raise TypeError(f"reason={brief(reason)}: must be a str or an exception")
-        return self._end(waiter, cmd.EndAttempt(self._request.number, 0, error_text(reason), fail=True), FAILED)
+        text = error_text(reason, self._unrelated)
+        return self._end(waiter, cmd.EndAttempt(self._request.number, 0, text, fail=True), FAILED)
 
     def _end(self, waiter: Waiter, operation: cmd.Operation, how: str) -> Steps[None]:
         """End the job, unless that has already been done. `how` is `FINISHED`, `GIVEN_BACK` or `FAILED`.
@@ -274,9 +312,8 @@ class BaseJob(Unpicklable, Generic[V]):
         self._sent = sent if sent in (GIVEN_BACK, FAILED) else how
         request.finishing = True  # keeps the node from reporting the job as lost when it ends
         try:
-            result = yield from waiter.write(
-                Prepared(operation, ERROR_MAX if how == FAILED else 64), self._core.timeout
-            )
+            size = ERROR_MAX if type(operation) is cmd.EndAttempt else 64
+            result = yield from waiter.write(Prepared(operation, size), self._core.timeout)
         except LeaseLost:
             result = None
         except NotCommitted:
@@ -367,6 +404,9 @@ class Job(BaseJob[V]):
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> None:
         """Give the job back, so that any worker can take it.
 
+        If you call this while handling an exception, or the job's `with` block raises one afterwards, that exception
+        becomes the job's `error`.
+
         Args:
             delay: Seconds before the job can be taken again.
             count: Whether this attempt counts. If it does, and it was the last one, the job has failed. Pass False for
@@ -376,7 +416,7 @@ class Job(BaseJob[V]):
             ValueError: `delay` is not a number of seconds.
             LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
         """
-        self._core.run(self._give_back, delay, count)
+        self._core.run(self._give_back, delay, count, self._handled())
 
     def fail(self, reason: str | BaseException) -> None:
         """Mark the job as failed, without further attempts. It stays in the queue until it is retried or cancelled.
@@ -440,7 +480,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         if backoff is not None and (not callable(backoff) or iscoroutinefunction(backoff)):
             raise TypeError(f"backoff={brief(backoff)}: must be a plain function, such as lambda attempts: 2**attempts")
         limit_ms = 0 if time_limit is None else milliseconds(as_seconds(time_limit))
-        self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms, backoff)
+        self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms, backoff, core.codec.converter)
 
     def __len__(self) -> int:
         """Return how many jobs are waiting, delayed or running, according to this node's copy."""
@@ -646,7 +686,8 @@ class Queue(BaseQueue[V]):
             queue.Empty: No job became available in time.
             ValueError: `timeout` is negative.
             NotCommitted: No majority could be reached.
-            DecodingError: This machine can't decode the value. The job was given back.
+            DecodingError: This machine can't decode the value. The job was given back, which uses no attempt if a
+                worker is waiting that hasn't tried it.
             ClosedError, StorageError: The node has stopped.
 
         Example:

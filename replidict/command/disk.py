@@ -69,6 +69,7 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.Increment: "increment {key} by {by}",
     cmd.IncrementExpiring: "increment {key} by {by}, for {ttl_ms} if new",
     cmd.OpenLease: "lease {lease} for {ttl_ms}",
+    cmd.PassJob: "pass on the job of request {request}",
     cmd.Pop: "pop {key}",
     cmd.PopItem: "popitem",
     cmd.Put: "set {key} = {value}",
@@ -83,9 +84,11 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.RevokeToken: "revoke the token {name}",
     cmd.Rewrite: "rewrite {key} = {value}",
     cmd.SetDefault: "setdefault {key} = {value}",
+    cmd.SetJobError: "record the error of job {number} of {prefix}",
     cmd.StartJob: "start the job of request {request}",
     cmd.Take: "pop {key}",
     cmd.TakeJob: "take a job of {prefix} for request {request}",
+    cmd.TakeJobAs: "take a job of {prefix} as worker {worker} for request {request}",
     cmd.TakeLimitedJob: "take a job of {prefix} with limits for request {request}",
 }
 """A format string for each operation. The placeholders are the operation's fields."""

@@ -22,7 +22,7 @@ import socket
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from enum import Enum
 from functools import partial
 from types import MethodType
@@ -51,6 +51,9 @@ logger = Logger(__name__)
 DROPPED = "the worker's Job object was garbage-collected before done() was called"
 """The error of such a job."""
 
+WORKERS_KEPT = 1000
+"""How many ids of workers a process remembers. A forgotten one costs one more try at a job that it can't decode."""
+
 
 class LockSpec(NamedTuple):
     """What a request for a lock or permit asks for (see `commands.Acquire`). `ttl` is in seconds."""
@@ -76,9 +79,16 @@ class JobSpec(NamedTuple):
     max_attempts: int = 0
     limit_ms: int = 0
     backoff: Callable[[int], Seconds] | None = None
+    decoder: Hashable = None
+    """What decodes the jobs. Requests of one process with the same name and decoder count as one worker."""
+    worker: int = 0
+    """The id of that worker, once it has failed to decode a job (see `commands.PassJob`)."""
 
     def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
+        if self.worker:
+            named = cmd.TakeJobAs(self.name, request, lease, wait, self.max_attempts, self.limit_ms, self.worker)
+            return named, 56 + len(self.name)
         if self.max_attempts or self.limit_ms:
             limited = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
             return limited, 48 + len(self.name)
@@ -172,11 +182,15 @@ class JobRequest(LockRequest):
     """Why the attempt did not succeed, if that is to be stored with the job."""
     rest_ms: int | None = None
     """How long the job rests after that attempt, or None for the default backoff."""
+    passed_by = 0
+    """The id of the worker if it can't decode the job, and another one is to try."""
     reserved = started = False
     """Whether a job has been reserved for this request, and whether `StartJob` has been submitted for it."""
 
     @override
     def ending(self) -> cmd.Operation:
+        if self.failure is not None and self.passed_by:
+            return cmd.PassJob(self.number, self.rest_ms, self.failure, self.passed_by)
         if self.failure is not None:
             return cmd.EndAttempt(self.number, self.rest_ms, self.failure)
         return cmd.GiveBackJob(self.number, self.rest_ms if self.seen else UNSEEN)
@@ -255,6 +269,7 @@ class LockRequests:
         self.lines: dict[str, Any] = {}
         """Maps the name of each lock to a `Line`: the transactions of this process that use the lock or are waiting for
         it (see `api.transact`)."""
+        self._workers: dict[tuple[str, Hashable], int] = {}  # `JobSpec.worker`, by name and decoder
         self.holder = holder_at(consensus.address)
         """This process, as `LockInfo.holder` describes it."""
 
@@ -275,6 +290,8 @@ class LockRequests:
         self._requests[request.number] = request
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
+        if self._workers and isinstance(spec, JobSpec):
+            spec = spec._replace(worker=self._workers.get((spec.name, spec.decoder), 0))
         operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
         request.asked = write = Write(operation, size, MethodType(self._answered, request))
         self._proposals.submit(write, is_call=not wait, later=later)
@@ -324,6 +341,13 @@ class LockRequests:
         self._proposals.submit(write)
         self.forget(request)
         return write
+
+    def note_undecodable(self, request: JobRequest) -> None:
+        """Have a job passed on when it is given back. Later requests of its worker say who they are, so that the job
+        doesn't return to them."""
+        if len(self._workers) >= WORKERS_KEPT:
+            self._workers.clear()
+        request.passed_by = self._workers.setdefault((request.name, request.spec.decoder), request.number)
 
     def release_with(self, owner: object, request: LockRequest) -> None:
         """Release a lock if the program drops `owner` without releasing it."""

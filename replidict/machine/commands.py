@@ -282,6 +282,10 @@ class TakeJob(_Operation, frozen=True, tag=46):
     lease: int
     wait: bool
 
+    def is_limited(self) -> bool:
+        """Whether a job that the request has to wait for is only reserved, until `StartJob`."""
+        return False
+
 
 class TakeLimitedJob(TakeJob, frozen=True, tag=51):
     """A `TakeJob` of a worker with limits, as in `StartJob`. If the request has to wait, the job that it gets later is
@@ -294,6 +298,21 @@ class TakeLimitedJob(TakeJob, frozen=True, tag=51):
     @override
     def needs_time(self) -> bool:
         return self.limit_ms > 0
+
+    @override
+    def is_limited(self) -> bool:
+        return True
+
+
+class TakeJobAs(TakeLimitedJob, frozen=True, tag=94):
+    """A `TakeJob` of a worker that has sent `PassJob` before, with the same random id `worker`. It may have limits."""
+
+    level: ClassVar[int] = 5
+    worker: int
+
+    @override
+    def is_limited(self) -> bool:
+        return bool(self.max_attempts or self.limit_ms)
 
 
 class StartJob(_Operation, frozen=True, tag=52):
@@ -337,6 +356,26 @@ class EndAttempt(GiveBackJob, frozen=True, tag=53):
     """Whether the attempt counts."""
     fail: bool = False
     """Whether the job fails, even if it has attempts left."""
+
+
+class PassJob(GiveBackJob, frozen=True, tag=95):
+    """Give a job that the `worker` can't decode to a waiting worker that has not tried it, without counting the
+    attempt. If there is none, this is an `EndAttempt` that counts."""
+
+    level: ClassVar[int] = 5
+    error: str
+    worker: int
+
+
+class SetJobError(_Operation, frozen=True, tag=96):
+    """Record the error of an attempt whose job has already been given back. Returns False if the job is gone, or has
+    been taken again since it had this many `attempts`."""
+
+    level: ClassVar[int] = 5
+    prefix: str
+    number: int
+    attempts: int
+    error: str
 
 
 class RetryJob(_Operation, frozen=True, tag=54):
@@ -688,6 +727,9 @@ OwnOperation: TypeAlias = (
     | TakeLimitedJob
     | StartJob
     | EndAttempt
+    | TakeJobAs
+    | PassJob
+    | SetJobError
     | RetryJob
     | CancelJob
     | DestroyEntries

@@ -208,7 +208,7 @@ class CoordinationState:
         return result
 
     def take_job(self, op: cmd.TakeJob) -> cmd.Result:
-        """Apply `TakeJob` or `TakeLimitedJob`."""
+        """Apply `TakeJob` or one of its subclasses."""
         self.leases.check_open(op.lease)
         return self.queues.take(op)
 

@@ -16,7 +16,16 @@ from replidict.machine.queues import DIGITS, JobRecord, OtherEntries, Series, ke
 from replidict.runtime.long_work import paced
 
 OF_SERIES = frozenset(
-    {cmd.Append, cmd.PutJob, cmd.PutUniqueJob, cmd.TakeJob, cmd.TakeLimitedJob, cmd.StartJob, cmd.FinishJob}
+    {
+        cmd.Append,
+        cmd.PutJob,
+        cmd.PutUniqueJob,
+        cmd.TakeJob,
+        cmd.TakeLimitedJob,
+        cmd.TakeJobAs,
+        cmd.StartJob,
+        cmd.FinishJob,
+    }
 )
 """After these operations, there is no need to call `adopt_new`."""
 
@@ -107,7 +116,7 @@ def finish_job(keys: KeyMap, op: cmd.FinishJob) -> cmd.Result:
     return True
 
 
-def _position_of(keys: KeyMap, op: cmd.RetryJob | cmd.CancelJob) -> int | None:
+def _position_of(keys: KeyMap, op: cmd.RetryJob | cmd.CancelJob | cmd.SetJobError) -> int | None:
     """Return the position of the job that an operation names, or None if there is no such job."""
     queues, item = keys.coordination.queues, keys.items.get(key_of(op.prefix, op.number))
     queues.check_kind(op.prefix, jobs=True)
@@ -119,6 +128,12 @@ def retry_job(keys: KeyMap, op: cmd.RetryJob) -> cmd.Result:
     """Apply `RetryJob`."""
     position = _position_of(keys, op)
     return position is not None and keys.coordination.queues.retry(position)
+
+
+def set_job_error(keys: KeyMap, op: cmd.SetJobError) -> cmd.Result:
+    """Apply `SetJobError`."""
+    position = _position_of(keys, op)
+    return position is not None and keys.coordination.queues.explain(position, op.attempts, op.error)
 
 
 def cancel_job(keys: KeyMap, op: cmd.CancelJob) -> cmd.Result:

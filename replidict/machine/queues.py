@@ -17,6 +17,9 @@ Rules:
    so a job is at first only *reserved* for a waiting worker with limits. The attempt and its time count from the
    worker's `StartJob`. So an idle worker that dies uses up no attempt.
 7. Below feature level 4, every row must be the same as in release 0.3.0, because members compare their digests.
+   The same holds for level 4 and release 0.4.0.
+8. A job that its worker can't decode goes straight to a waiting worker that has not tried it, as part of the same
+   attempt. The job remembers who has tried it only until that attempt ends, so only while a request holds it.
 """
 
 from __future__ import annotations
@@ -55,6 +58,9 @@ PRIORITY_MAX = 2**31
 
 ERROR_MAX = 2000
 """The maximum length of a job's error, in characters."""
+
+TRIED_MAX = 100
+"""How often a job is passed on within one attempt (rule 8). Changing this needs a new feature level."""
 
 WORKER_DIED = "the worker died, was closed, or lost contact with the cluster"
 OUT_OF_TIME = "the worker ran out of time: the job took longer than its time_limit"
@@ -191,6 +197,8 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
     failed: bool = False
     unique: str | None = None
     error: str | None = None
+    tried: tuple[int, ...] = ()
+    """The workers that could not decode the job in this attempt (rule 8)."""
 
     @property
     def state(self) -> JobState:
@@ -203,9 +211,11 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
         return text_bytes(self.unique) + text_bytes(self.error) if self.unique or self.error else 0
 
     def row(self) -> bytes:
-        """Return the job's row. The fields of level 4 are left out unless one of them is used (rule 7)."""
-        if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
+        """Return the job's row. The fields of levels 4 and 5 are left out unless one of them is used (rule 7)."""
+        if self.tried:
             return _pack(self)
+        if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
+            return _pack(astuple(self)[:12])
         return _pack(astuple(self)[:7])
 
 
@@ -220,10 +230,12 @@ class Waiting(msgspec.Struct, array_like=True):
     turn: int
     limited: bool = False
     """Whether the worker has limits (rule 6)."""
+    worker: int = 0
+    """The id of the worker, or 0 if it has never passed a job on (rule 8)."""
 
     def row(self) -> bytes:
-        """Return the request's row. The field of level 4 is left out unless it is used (rule 7)."""
-        return _pack(self if self.limited else (self.prefix, self.lease, self.turn))
+        """Return the request's row. The fields of levels 4 and 5 are left out unless they are used (rule 7)."""
+        return _pack(astuple(self)[: 5 if self.worker else 4 if self.limited else 3])
 
 
 class JobIndex(msgspec.Struct):
@@ -402,14 +414,15 @@ class QueueTable:
         position = self._first_free(prefix)
         if position is not None:
             self._give(position, request, op.lease)
-            if type(op) is cmd.TakeLimitedJob:
+            if isinstance(op, cmd.TakeLimitedJob):
                 self._limit(position, op)
             return True
         if not op.wait:
             return False
         line = self._lines.setdefault(prefix, {})
         turn = self.waiting[next(reversed(line))].turn + 1 if line else 1
-        self.waiting[request] = Waiting(prefix, op.lease, turn, type(op) is cmd.TakeLimitedJob)
+        worker = op.worker if type(op) is cmd.TakeJobAs else 0
+        self.waiting[request] = Waiting(prefix, op.lease, turn, op.is_limited(), worker)
         line[request] = None
         self._of_lease.setdefault(op.lease, {})[request] = None
         self._dirty.add(f"waiting:{request}")
@@ -435,6 +448,39 @@ class QueueTable:
             return None
         self._assign(found.prefix)
         return isinstance(found, JobRecord)
+
+    def pass_on(self, op: cmd.PassJob) -> bool | None:
+        """Apply `PassJob` (rule 8). Returns what `give_back` does."""
+        if (position := self.held.get(op.request)) is not None and len((job := self.jobs[position]).tried) < TRIED_MAX:
+            tried = (*job.tried, op.worker)
+            if (request := self._untried(job.prefix, set(tried))) is not None:
+                self._release(position, job)
+                self._set_error(job, op.error)
+                job.attempts, job.tried = job.attempts - 1, tried
+                self._give_to_waiting(position, request)
+                return True
+        return self.give_back(op.request, op.rest_ms, op.error)
+
+    def _untried(self, prefix: str, tried: set[int]) -> int | None:
+        """Return the first waiting request of a worker that has decoded every job so far or, if there is none, of a
+        worker that is not in `tried`."""
+        found = None
+        for request in self._lines.get(prefix, ()):
+            waiting = self.waiting[request]
+            if not waiting.worker and self._clock.is_open(waiting.lease):
+                return request
+            if found is None and waiting.worker not in tried and self._clock.is_open(waiting.lease):
+                found = request
+        return found
+
+    def explain(self, position: int, attempts: int, error: str) -> bool:
+        """Apply `SetJobError` to the job at this position."""
+        job = self.jobs[position]
+        if job.request or job.attempts != attempts:
+            return False
+        self._set_error(job, error)
+        self.dirty_jobs.add(position)
+        return True
 
     def retry(self, position: int) -> bool:
         """Free the job at this position if it has failed. Returns whether it had."""
@@ -550,9 +596,12 @@ class QueueTable:
             request = next(iter(line))
             if not self._clock.is_open(self.waiting[request].lease) or (position := self._first_free(prefix)) is None:
                 return
-            waited = self._leave_line(request)
-            self.jobs[position].reserved = waited.limited
-            self._give(position, request, waited.lease)
+            self._give_to_waiting(position, request)
+
+    def _give_to_waiting(self, position: int, request: int) -> None:
+        waited = self._leave_line(request)
+        self.jobs[position].reserved = waited.limited
+        self._give(position, request, waited.lease)
 
     def _prune(self, prefix: str) -> None:
         """Drop removed jobs from the heap once they are the majority, so that no request has to skip them all."""
@@ -649,7 +698,7 @@ class QueueTable:
         if job.due:
             self._clock.jobs.set(position, None)
         job.due = job.request = job.lease = job.max_attempts = 0
-        job.reserved = False
+        job.reserved, job.tried = False, ()
 
     def note_loss(self, request: int, reason: str) -> None:
         """Remember why a request has lost its job."""

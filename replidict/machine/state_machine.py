@@ -610,6 +610,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.PutJob: queue_operations.put_job,
     cmd.PutUniqueJob: queue_operations.put_job,
     cmd.RetryJob: queue_operations.retry_job,
+    cmd.SetJobError: queue_operations.set_job_error,
     cmd.CancelJob: queue_operations.cancel_job,
     cmd.DestroyEntries: queue_operations.destroy_entries,
     cmd.AdoptEntries: queue_operations.adopt_entries,
@@ -642,6 +643,8 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.TakeJob: lambda self, op: self.coordination.take_job(op),
     cmd.GiveBackJob: lambda self, op: self.coordination.queues.give_back(op.request, op.rest_ms),
     cmd.TakeLimitedJob: lambda self, op: self.coordination.take_job(op),
+    cmd.TakeJobAs: lambda self, op: self.coordination.take_job(op),
+    cmd.PassJob: lambda self, op: self.coordination.queues.pass_on(op),
     cmd.StartJob: lambda self, op: self.coordination.queues.start(op),
     cmd.EndAttempt: lambda self, op: self.coordination.queues.give_back(
         op.request, op.rest_ms, op.error, op.count, op.fail

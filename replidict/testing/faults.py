@@ -28,7 +28,7 @@ Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnkno
 
 _HOUSEKEEPING = (
     *(cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock),
-    *(cmd.AdoptEntries, cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob),
+    *(cmd.AdoptEntries, cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob, cmd.SetJobError),
 )
 """The commands that `fail_next` ignores: those for leases and locks, and those that create a queue or stream, take a
 job or give it back."""

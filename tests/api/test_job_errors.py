@@ -1,14 +1,18 @@
-"""What becomes of a job whose attempt ends with an error: its backoff, and the error that it shows."""
+"""What becomes of a job whose attempt ends with an error: its backoff, the error that it shows, and who gets it."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
+from replidict import DecodingError, TransactionConflict
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture
@@ -71,3 +75,111 @@ def test_backoff_must_be_a_plain_function(d):
     for wrong in (5, later):
         with pytest.raises(TypeError, match="must be a plain function"):
             d.queue("q/", backoff=wrong)
+
+
+def errors(d):
+    return [(job.state, job.error) for job in d.queue("q/").scan()]
+
+
+def test_a_job_that_is_given_back_shows_the_exception(d):
+    """It may be handled during the call, or raised after it. One from before the job was taken is not a cause."""
+    jobs = d.queue("q/", max_attempts=2)
+    for _ in range(4):
+        jobs.put("x")
+    try:
+        raise KeyError("unrelated")
+    except KeyError:
+        with jobs.get() as job:
+            try:
+                raise OSError("handled")
+            except OSError:
+                job.give_back(delay=3600)
+        with pytest.raises(OSError, match="later"), jobs.get() as job:
+            job.give_back(delay=3600)
+            raise OSError("later")  # noqa: B904 -- the KeyError is to be its context
+        jobs.get().give_back(delay=3600)
+    with suppress(OSError), jobs.get():
+        raise OSError("of an earlier attempt")
+    jobs.get().give_back()
+    assert errors(d) == [
+        ("delayed", "OSError: handled"),
+        ("delayed", "OSError: later"),
+        ("delayed", None),
+        ("failed", "the worker gave the job back on its last attempt"),
+    ]
+
+
+@in_a_loop
+async def test_a_coroutine_s_job_shows_the_exception(d):
+    """It may come from a task group, or be handled or raised around `give_back`."""
+
+    async def send():
+        raise OSError("full")
+
+    jobs = d.aio.queue("q/", max_attempts=1)
+    for _ in range(3):
+        await jobs.put("x")
+    with pytest.raises(ExceptionGroup):
+        async with jobs.get(), asyncio.TaskGroup() as group:
+            group.create_task(send())
+    async with jobs.get() as job:
+        try:
+            await send()
+        except OSError:
+            await job.give_back(delay=3600)
+    with pytest.raises(OSError, match="full"):
+        async with jobs.get() as job:
+            await job.give_back(delay=3600)
+            await send()
+    assert [(state, error.partition(";")[0]) for state, error in errors(d)] == [("failed", "OSError: full")] * 3
+
+
+def test_a_job_shows_why_its_transaction_failed(d):
+    """The transaction's error is raised outside the job's block, or is caught within it."""
+    jobs = d.queue("q/", max_attempts=1)
+    jobs.put("x"), jobs.put("y")
+    with pytest.raises(TransactionConflict), d.transaction() as t, jobs.get() as job:
+        t.get("k"), job.done(t), d.increment("k")
+    with jobs.get() as job, suppress(OSError), d.transaction() as t:
+        job.done(t)
+        raise OSError("full")
+    wait_until(lambda: jobs.counts().failed == 2, "both have failed")
+    first, second = (error.partition("did not commit: ")[2] for _, error in errors(d))
+    assert first.startswith("TransactionConflict: ") and second == "OSError: full"
+
+
+async def waiting_workers(d, kinds):
+    """Start a worker for each type, one after the other. Returns their tasks, and the types that have failed."""
+    locks, tasks, failed = copy_of(d).locks, [], []
+
+    async def work(kind):
+        while True:
+            try:
+                async with d.aio.queue("q/", type=kind, max_attempts=1).get() as job:
+                    return job.value, job.attempts
+            except DecodingError:
+                failed.append(kind)
+
+    for kind in kinds:
+        tasks.append(asyncio.create_task(work(kind)))
+        await until(lambda: sum(locks.standing_of(*each).waits for each in locks.open) == len(tasks))
+    return tasks, failed
+
+
+async def until(condition):
+    await asyncio.to_thread(wait_until, condition, "the workers have got this far")
+
+
+@in_a_loop
+async def test_a_job_reaches_the_waiting_worker_that_can_decode_it(d):
+    """That uses no attempt. A job that nobody can decode still fails, without going round and round."""
+    tasks, failed = await waiting_workers(d, [int, int, bool, str])
+    jobs = d.queue("q/")
+    await d.aio.queue("q/").put("text")
+    assert await asyncio.wait_for(tasks.pop(), 60) == ("text", 1) and failed == [int, int, bool]
+    await d.aio.queue("q/").put("for nobody")
+    await until(lambda: jobs.counts().failed)
+    assert len(failed) <= 6 and jobs.scan()[0].attempts == 1 and jobs.scan()[0].error.startswith("DecodingError")
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -12,7 +13,8 @@ import pytest
 
 import replidict
 from replidict import AccessDenied, ReplicatedDict, aio
-from tests.support.clusters import QUICK, STEADY, free_addresses
+from tests.support.clusters import QUICK, STEADY, free_addresses, wait_until
+from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
 WRITES, READS = "write", "read"
@@ -292,3 +294,25 @@ def test_calls_about_the_cluster(connect):
                 await done(call(d))
 
     asyncio.run(try_all())
+
+
+def test_workers_with_a_token_pass_jobs_on_and_record_errors(node, connect):
+    """A token for the queue alone is enough."""
+    prefix = f"jobs/{next(NUMBERS)}/"
+    old, new = (blocking(connect(write=prefix)).queue(prefix, type=kind, max_attempts=1) for kind in (int, str))
+
+    def waiting():
+        return sum(each.prefix == prefix for each in list(copy_of(node).machine.coordination.queues.waiting.values()))
+
+    with ThreadPoolExecutor(2) as pool:
+        for _ in range(2):  # the second time, the old worker says who it is
+            taken = []
+            for jobs in (old, new):
+                taken.append(pool.submit(jobs.get, timeout=60))
+                wait_until(lambda taken=taken: waiting() == len(taken), "it waits")
+            new.put("text")
+            assert isinstance(taken[0].exception(), replidict.DecodingError)
+            with pytest.raises(OSError, match="full"), taken[1].result() as job:
+                job.give_back()
+                raise OSError("full")
+    assert [(job.attempts, job.error) for job in new.scan("failed")] == [(1, "OSError: full")] * 2

@@ -146,6 +146,7 @@ def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine)
     apply_next(machine, cmd.encode(cmd.Tick(0)))
     ignored = [cmd.ReleaseLock("own/lock", HOLDS), cmd.CloseSession(1), cmd.CloseSession(second.number)]
     ignored += [cmd.GiveBackJob(HAS_JOB, 0), cmd.EndAttempt(WAITS, 0), cmd.StartJob(HAS_JOB, 1, 1)]
+    ignored += [cmd.PassJob(HAS_JOB, 0, "no", 1)]
     assert session(*ignored, cmd.RenewLeases([LEASE, 7]), cmd.EndLeases([LEASE, 7])) == [None] * len(ignored) + [0, 0]
     finish = cmd.FinishJob(encode_key(key_of("own/jobs/", 1)), HAS_JOB)
     taken = [cmd.OpenLease(LEASE, 1), cmd.OpenLease(7, 1), acquire("own/lock", HOLDS, 1), finish]

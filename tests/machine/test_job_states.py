@@ -1,4 +1,4 @@
-"""Failed jobs, limits, unique names, transactions and destroying, in the state machine at feature level 4."""
+"""Failed jobs, limits, unique names, transactions and destroying, in the state machine from feature level 4 on."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.coordination import PIECE
-from replidict.machine.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, UNSEEN, WORKER_DIED, key_of
+from replidict.machine.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, TRIED_MAX, UNSEEN, WORKER_DIED, key_of
 from tests.support.state_machine import Log, apply_next, perform, reloaded
 from tests.support.storage import put
 
@@ -30,6 +30,10 @@ def new_log(level=4):
 
 def take(request, max_attempts=0, limit_ms=0, lease=1):
     return cmd.TakeLimitedJob(Q, request, lease, True, max_attempts, limit_ms)
+
+
+def take_as(request, worker, max_attempts=0):
+    return cmd.TakeJobAs(Q, request, 1, True, max_attempts, 0, worker)
 
 
 def unique(name):
@@ -84,6 +88,56 @@ def test_an_idle_worker_that_dies_uses_up_no_attempt():
     assert jobs(log) == [("running", 1, None)]
     log.tick(5500)
     assert jobs(log) == [("failed", 1, OUT_OF_TIME)]
+
+
+def holder(log):
+    """Return the request that has the only job, as a restarted node would find it."""
+    log.reload()
+    return next(iter(log.machine.coordination.queues.held), None)
+
+
+def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
+    """A worker that never passed a job on is asked first. Those that are skipped keep their place for other jobs."""
+    log = new_log(5)
+    for operation in (PUT, take(1), take_as(2, 10), take_as(3, 20), take(4), take_as(5, 20)):
+        log.perform(operation)
+    for request, worker, following in ((1, 10, 4), (4, 30, 3)):
+        assert log.perform(cmd.PassJob(request, 500, "no", worker)) is True
+        assert holder(log) == following and jobs(log) == [("running", 1, "no")]
+    log.perform(cmd.PassJob(3, 500, "nor I", 20))
+    assert jobs(log) == [("delayed", 1, "nor I")]
+    log.perform(PUT)
+    assert holder(log) == 2
+
+
+def test_ever_new_workers_do_not_pass_a_job_on_for_ever():
+    """So the list of those that have tried it is bounded, and it ends with the attempt."""
+    log = new_log(5)
+    log.perform(PUT), log.perform(take(1, 1))
+    for request in range(1, TRIED_MAX + 2):
+        log.perform(cmd.StartJob(request, 1, 0)), log.perform(take(request + 1, 1))
+        assert log.perform(cmd.PassJob(request, None, "no", request)) is True
+    assert jobs(log) == [("failed", 1, "no")]
+    assert [job.tried for job in log.machine.coordination.queues.jobs.values()] == [()]
+
+
+def test_a_late_error_does_not_replace_that_of_a_later_attempt():
+    """It is only stored while the job is as its worker has left it."""
+    log, late = new_log(5), cmd.SetJobError(Q, 1, 1, "late")
+    steps = [PUT, take(1), cmd.GiveBackJob(1, 0), take(2), cmd.EndAttempt(2, 0, "second"), cmd.CancelJob(Q, 1)]
+    results = [(log.perform(step), log.perform(late))[1] for step in steps]
+    assert results == [False, False, True, False, False, False]
+
+
+def test_at_level_4_the_rows_are_those_of_its_release():
+    """Members compare digests of their rows."""
+    log = new_log()
+    for operation in (PUT, take(5, 3), take(6, 3)):
+        log.perform(operation)
+    rows = [
+        msgspec.msgpack.decode(row) for name, row in log.machine.system_rows.items() if name[:4] in ("job:", "wait")
+    ]
+    assert sorted(rows, key=len) == [[Q, 1, 1, True], [Q, 1, 0, 0, 1, 5, 1, 3, False, False, None, None]]
 
 
 def test_a_unique_name_is_free_once_its_job_has_ended():
@@ -165,6 +219,9 @@ OPERATIONS = st.one_of(
     st.builds(cmd.TakeJob, st.just(Q), REQUESTS, st.just(1), st.booleans()),
     st.builds(cmd.StartJob, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
     st.builds(cmd.EndAttempt, REQUESTS, st.sampled_from([None, 0, 5, UNSEEN]), st.just("e"), *[st.booleans()] * 2),
+    st.builds(take_as, REQUESTS, st.integers(1, 2), st.integers(0, 1)),
+    st.builds(cmd.PassJob, REQUESTS, st.sampled_from([None, 5]), st.just("p"), st.integers(1, 2)),
+    st.builds(cmd.SetJobError, st.just(Q), NUMBERS, st.integers(0, 1), st.just("s")),
     st.builds(cmd.FinishJob, KEYS, REQUESTS),
     st.builds(transaction, ENTRIES, ENTRIES, writes=st.lists(st.builds(cmd.FinishJob, KEYS, REQUESTS), max_size=2)),
     st.builds(cmd.RetryJob, st.just(Q), NUMBERS),
@@ -179,7 +236,7 @@ OPERATIONS = st.one_of(
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
 def test_counts_are_right_and_a_restart_changes_nothing(batches):
     """After any operations, the counts match the jobs, and a node that restarts each time has the same state."""
-    machine, restarted = new_log().machine, new_log().machine
+    machine, restarted = new_log(5).machine, new_log(5).machine
     for now, batch in enumerate(batches):
         assert perform(machine, *batch) == perform(restarted, *batch)
         for each in (machine, restarted):

@@ -65,6 +65,7 @@ _SCAN = BATCH_WORK // 32
 _AS_TOKEN = BATCH_WORK // 64  # each has a guard of its own, so nothing else limits their results and sums together
 _WORK: dict[type, int] = {
     cmd.Take: 100,
+    cmd.PassJob: _SCAN,
     **dict.fromkeys(
         [cmd.CompareAndSet, cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN
     ),

@@ -34,6 +34,8 @@ LEAST_MARGIN = 1024 * 1024
 SHORT_ERROR = 80
 """How many characters of a job's error are kept beyond the margin."""
 
+_WITH_ERROR = (cmd.EndAttempt, cmd.PassJob, cmd.SetJobError)
+
 
 class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
     """The limit on the size of the dict, as stored in its row."""
@@ -54,7 +56,7 @@ class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
         """Return the operation to perform, or raise `DictFull`. `may_write` says whether an operation's conditions are
         met."""
         size = size_of(keys)
-        if type(op) is cmd.EndAttempt and op.error and size + text_bytes(op.error) > self.with_margin:
+        if isinstance(op, _WITH_ERROR) and op.error and size + text_bytes(op.error) > self.with_margin:
             return msgspec.structs.replace(op, error=op.error[:SHORT_ERROR])
         growth = Growth(keys)
         growth.plan(op)
