@@ -15,7 +15,9 @@ import resource
 import socket
 import sys
 import threading
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
@@ -315,11 +317,24 @@ class Jobs:
     def jobs(self, *, threads: int, seconds: float, ready: int) -> dict[str, Any]:
         """Take and finish jobs from several threads. Before the clock starts, the queue is filled up to `ready`
         jobs."""
+        queue = self._backlog(ready)
+        return run_threads(lambda _: queue.get(block=False).done(), samples(threads, 1), seconds)
+
+    def worker(self, *, threads: int, seconds: float, ready: int) -> dict[str, Any]:
+        """Like `jobs`, but with `Queue.worker`. The latency is the time from one job of a thread to its next."""
+        queue = self._backlog(ready)
+        starts: defaultdict[int, list[float]] = defaultdict(list)
+        with queue.worker(lambda _: starts[threading.get_ident()].append(perf_counter()), concurrency=threads):
+            sleep(seconds)
+        took = [then - start for each in starts.values() for start, then in pairwise(each)]
+        return summary(took, sum(took) / len(starts)) | {"errors": 0}
+
+    def _backlog(self, ready: int) -> Any:
         store: Any = self._store
         queue, value = store.dict.queue("jobs/"), os.urandom(100)
         with ThreadPoolExecutor(64) as pool:
             list(pool.map(queue.put, [value] * (ready - len(queue))))
-        return run_threads(lambda _: queue.get(block=False).done(), samples(threads, 1), seconds)
+        return queue
 
     def waiting_workers(self, *, count: int) -> None:
         """Let `count` coroutines wait for jobs that never come."""

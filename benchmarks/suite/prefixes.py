@@ -28,6 +28,7 @@ def measure(settings: Settings) -> Measured:
         for threads in (1, 64):
             ready = settings.pick(20_000, 3_000)
             yield from beside_set(settings, leader, "take and finish a job", "jobs", threads, ready=ready)
+            yield from beside_set(settings, leader, "a worker runs a job", "worker", threads, ready=ready)
     with settings.cluster() as cluster:
         yield from beside_set(settings, cluster.at("leader"), "append to a stream", "appends", 64)
     yield from waiting(settings)
