@@ -262,12 +262,11 @@ class Queue(BaseQueue[V]):
         """Start a worker in the running event loop: `async with jobs.worker(handler)`. See `replidict.Queue.worker`.
 
         Example:
-            >>> async def send(job):
-            ...     await a.set("sent", job.value)
-            >>> jobs = a.queue("mails/")
-            >>> async with jobs.worker(send), a.watch("sent") as changes:
+            >>> import asyncio
+            >>> jobs, sent = a.queue("mails/"), asyncio.Queue()
+            >>> async with jobs.worker(lambda job: sent.put(job.value)):
             ...     number = await jobs.put("welcome")
-            ...     print((await changes.next(timeout=60)).value)
+            ...     print(await sent.get())
             welcome
         """
         return Worker(self._driver, self, handler, concurrency, grace)

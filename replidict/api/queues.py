@@ -725,7 +725,15 @@ class Queue(BaseQueue[V]):
             ClosedError, StorageError: The node has stopped.
 
         Example:
-            >>> d.queue("mails/").work(lambda job: print(job.value), concurrency=4)  # doctest: +SKIP
+            >>> import signal
+            >>> def send(job):
+            ...     print(job.value)
+            ...     signal.raise_signal(signal.SIGTERM)     # as `docker stop` would
+            >>> jobs = d.queue("mails/")
+            >>> jobs.put("welcome")
+            1
+            >>> jobs.work(send, concurrency=4)
+            welcome
         """
         Worker(self, handler, concurrency, grace)._work()
 
@@ -746,10 +754,11 @@ class Queue(BaseQueue[V]):
             AccessDenied: The token doesn't cover this queue.
 
         Example:
-            >>> jobs = d.queue("mails/")
-            >>> with jobs.worker(lambda job: d.set("sent", job.value)), d.watch("sent") as changes:
+            >>> import queue
+            >>> jobs, sent = d.queue("mails/"), queue.Queue()
+            >>> with jobs.worker(lambda job: sent.put(job.value)):
             ...     number = jobs.put("welcome")
-            ...     print(changes.next(timeout=60).value)
+            ...     print(sent.get())
             welcome
         """
         return Worker(self, handler, concurrency, grace)._start()

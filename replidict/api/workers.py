@@ -22,7 +22,7 @@ from math import inf
 from typing import Any, Protocol, Self
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.api.locks import Held, is_held, withdraw
+from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
 from replidict.copy.locks import JobRequest, JobSpec, LockRequest
 from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
@@ -50,6 +50,10 @@ GRACE = 30.0
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
 """How long a slot waits after its request for a job has failed, in seconds. The pause doubles with each failure."""
+
+SIGNAL_POLL = 0.25
+"""How often `work` wakes up, in seconds. Python runs signal handlers in the main thread, but doesn't wake that thread
+for a signal that the system has delivered to another one."""
 
 STOPPED = "its worker was stopped, and has given it back"
 
@@ -160,7 +164,7 @@ class BaseWorker(Unpicklable):
                     yield from waiter.until_readable(inf)
                 ahead, slot.ahead = slot.ahead, None
                 slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
-                if not self._stopping and is_held(held):  # after an outage, the lease may already be overdue
+                if not self._stopping:
                     return self._queue._job(held)
                 withdraw(held)
             except DecodingError as error:
@@ -332,7 +336,9 @@ class Worker(BaseWorker):
     def _work(self) -> None:
         """Run until a signal arrives. Raises the error that has ended the worker, if any."""
         with on_stop_signal(self._interrupt), self:
-            self._start()._ended.wait()
+            self._start()
+            while not self._ended.wait(SIGNAL_POLL):
+                pass
         if self.error is not None:
             raise self.error
 

@@ -223,17 +223,17 @@ class HeldLeases:
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
-        if self._expire_if_overdue(lease) or lease.why:
+        if self.expire_if_overdue(lease) or lease.why:
             why = lease.why or _why(lease, self._not_renewed(lease))  # another thread is still marking it as lost
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
 
     def revoke_if_lost(self, lease: HeldLease) -> None:
         """Call this before a write that depends on a lease. If this process has lost the lease, the revocation is
         queued ahead of that write, so the cluster refuses the write even if its own count has not run out yet."""
-        if self._expire_if_overdue(lease) or lease.expired:
+        if self.expire_if_overdue(lease) or lease.expired:
             self.end([lease.id])  # the thread that has noticed the loss may not have come this far
 
-    def _expire_if_overdue(self, lease: HeldLease) -> bool:
+    def expire_if_overdue(self, lease: HeldLease) -> bool:
         """Mark a lease as lost if it has just run out. Returns whether it has."""
         if lease.why or not lease.granted or self._consensus.clock() < lease.until:
             return False
@@ -286,7 +286,7 @@ class HeldLeases:
     def end_overdue(self) -> None:
         """Revoke the leases that were not renewed in time."""
         for lease in paced(list(self._held.values())):
-            self._expire_if_overdue(lease)
+            self.expire_if_overdue(lease)
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node

@@ -13,6 +13,8 @@ Rules:
    interrupts it between these two steps, the program can call `release` again: a second command has no effect. If the
    program doesn't call it again, `step` releases the lock once the `Held` is garbage-collected.
    `LockRequest.releases` shows whether a lock that is no longer held was released or lost.
+6. A request from an outage may be granted on a lease that is overdue by then. The program never gets such a job. The
+   job is given back before the lease is ended, so that no attempt is counted.
 """
 
 from __future__ import annotations
@@ -412,6 +414,8 @@ class LockRequests:
     def _lose(self, request: LockRequest, why: str) -> None:
         """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
         was_held = request.state is HELD
+        if isinstance(request, JobRequest) and not request.seen and request.state in (ASKED, HELD):  # rule 6
+            self._leases.submit_until_applied(request.ending())
         if self.forget(request, why):
             if was_held and not request.internal and (why == request.taken or request.lease.expired):
                 logger.warning("the %s %r is lost: %s", request.what, request.name, why)
@@ -438,6 +442,8 @@ class LockRequests:
     def _answered(self, request: LockRequest) -> None:
         write = request.asked
         write.done = do_nothing  # breaks a reference cycle
+        if isinstance(request, JobRequest):
+            self._leases.expire_if_overdue(request.lease)  # rule 6
         if request.over or request.answer is not ASKED:
             return  # the caller has given up
         try:

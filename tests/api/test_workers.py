@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -254,10 +254,10 @@ async def test_cancelling_work_stops_it_and_cancelling_again_cancels_the_handler
             cleaned.append(job.lost.is_set())
 
     put(d, 1)
-    work = asyncio.create_task(d.aio.queue("jobs/").work(handle, grace=600))
-    await until(lambda: running, "the job runs")
+    work = asyncio.create_task(d.aio.queue("jobs/").work(handle, concurrency=2, grace=600))
+    await until(lambda: running and len(copy_of(d).locks.open) == 2, "one task runs the job, and the other waits")
     work.cancel()
-    await d.aio.set("time", "passes")
+    await until(lambda: len(copy_of(d).locks.open) == 1, "the idle task has stopped")
     assert not work.done() and states(d) == [("running", 1)]
     work.cancel()
     await asyncio.wait([work])
@@ -296,9 +296,10 @@ def handlers():
 
 def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
     def handle(job):
-        threads = threading.active_count()
+        threads = {each for each in threading.enumerate() if each.name.startswith("worker jobs/ ")}
+        [idle] = threads - {threading.current_thread()}
         os.kill(os.getpid(), signal.SIGINT)
-        wait_until(lambda: threading.active_count() < threads, "the idle thread has ended")
+        idle.join(60)
         os.kill(os.getpid(), signal.SIGINT)
         job.lost.wait(60)
 
@@ -362,7 +363,6 @@ def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
 
 
 def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
-    """Its requests from the outage are answered on a lease that is overdue by then. That costs no attempt."""
     seen = []
     with Cluster(timeout=60) as cluster:
         mine, other, third = ((cluster.leader() + step) % 3 for step in (1, 0, 2))
@@ -381,6 +381,20 @@ def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
             put(cluster[third], "afterwards")
             until_done(cluster[third])
         assert (seen, worker.error) == ([("meanwhile", 1), ("afterwards", 1)], None)
+
+
+def test_a_job_that_was_requested_during_an_outage_keeps_its_attempts(d, start, monkeypatch):
+    """The lease is granted a minute after it was requested, so it is already overdue when the job arrives."""
+    leases, late, seen = copy_of(d).leases, iter([60]), []
+    acknowledged = leases.acknowledged
+    monkeypatch.setattr(leases, "acknowledged", lambda lease, sent: acknowledged(lease, sent - next(late, 0)))
+    put(d, 1)
+    with ExitStack() as stack:
+        with standing_still(d):
+            stack.enter_context(start(d, lambda job: seen.append(job.attempts), {"max_attempts": 1}))
+            wait_until(lambda: len(copy_of(d).proposals._queue) >= 2, "the lease and the job are requested")
+        until_done(d)
+    assert (seen, states(d)) == ([1], [])
 
 
 def test_a_worker_outlasts_a_lost_lease(start, caplog):

@@ -48,6 +48,7 @@ NEVER_RAISES = {
     "Transaction.keys",
     "Transaction.values",
     "Watch.close",
+    "Worker.stop",
 }
 """Methods that raise no errors of their own. A view raises errors only when it is read."""
 
