@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import ClassVar, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
 import msgspec
 from typing_extensions import override
@@ -56,6 +56,31 @@ class _KeyOperation(_Operation, frozen=True):
     @override
     def named_keys(self) -> Sequence[bytes]:
         return (self.key,)
+
+
+class _Wrapper(_Operation, frozen=True):
+    """An operation that performs another one if a condition is met. A subclass declares the field `operation`."""
+
+    if TYPE_CHECKING:  # a field here would come first in the encoding
+
+        @property
+        def operation(self) -> _Operation: ...
+
+    @override
+    def needed_level(self) -> int:
+        return max(self.level, self.operation.needed_level())
+
+    @override
+    def needs_time(self) -> bool:
+        return self.operation.needs_time()
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return self.operation.named_keys()
 
 
 class Put(_KeyOperation, frozen=True, tag=1):
@@ -536,29 +561,13 @@ Write: TypeAlias = KeyWrite | Enqueue | ImportJob
 """The writes that a transaction may contain."""
 
 
-class Fenced(_Operation, frozen=True, tag=12):
+class Fenced(_Wrapper, frozen=True, tag=12):
     """A write that is refused with `LockLost` unless the lock `name` is still held with this token."""
 
     level: ClassVar[int] = 2
     name: str
     token: int
     operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact | TransactUnder
-
-    @override
-    def needed_level(self) -> int:
-        return max(self.level, self.operation.needed_level())
-
-    @override
-    def needs_time(self) -> bool:
-        return self.operation.needs_time()
-
-    @override
-    def stored_values(self) -> Sequence[bytes]:
-        return self.operation.stored_values()
-
-    @override
-    def named_keys(self) -> Sequence[bytes]:
-        return self.operation.named_keys()
 
 
 class Expire(_KeyOperation, frozen=True, tag=13):
@@ -738,29 +747,13 @@ OwnOperation: TypeAlias = (
 """The operations that a process makes in its own name."""
 
 
-class AsToken(_Operation, frozen=True, tag=72):
+class AsToken(_Wrapper, frozen=True, tag=72):
     """An operation that a trusted process makes for the holder of the access token with this id. Returns its result.
     Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
 
     level: ClassVar[int] = 5
     token_id: str
     operation: OwnOperation
-
-    @override
-    def needed_level(self) -> int:
-        return max(self.level, self.operation.needed_level())
-
-    @override
-    def needs_time(self) -> bool:
-        return self.operation.needs_time()
-
-    @override
-    def stored_values(self) -> Sequence[bytes]:
-        return self.operation.stored_values()
-
-    @override
-    def named_keys(self) -> Sequence[bytes]:
-        return self.operation.named_keys()
 
 
 Operation: TypeAlias = OwnOperation | AsToken
