@@ -22,7 +22,7 @@ from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
 
 from replidict.errors import EncodingError
-from replidict.machine.codec import decode_key, encode_key, encode_large, why_no_key
+from replidict.machine.codec import decode, encode_key, encode_large, why_no_key
 from replidict.machine.decoding import (
     MALFORMED,
     MAX_DEPTH,
@@ -40,11 +40,11 @@ _pack: Final = Encoder().encode
 
 
 # Keys. `KeyMap` keeps its items in a Python dict, but not every key can be used in it directly. The object under which
-# an item is stored is called the *canonical key*. For a str, a number or None, that is the key itself. For any
-# other key, it is a tuple that contains one bytes object.
+# an item is stored is called the *canonical key*. For a str or None, that is the key itself. For any other key, it is a
+# tuple that contains one bytes object. Python randomizes the hashes of str and bytes, but not those of numbers. So this
+# also keeps a token's holder from choosing keys that collide, which would make every lookup take linear time.
 
 _PLAIN: Final = frozenset({str, int, type(None)})
-_ITSELF: Final = frozenset({str, int, float, bool, type(None), Decimal})
 
 
 class Malformed(EncodingError):
@@ -84,8 +84,12 @@ def canonical_key(key: bytes) -> Hashable:
         return (_comparable(key, True),)
     kind = type(found)
     # If `_flat` returns a tuple, that tuple is already the canonical key.
-    if kind is str or kind is tuple or (kind in _ITSELF and why_no_key(found, kind) is None):
+    if kind is str or kind is tuple or found is None:
         return found  # type: ignore[no-any-return]
+    if kind is int and -(2**63) <= found < 2**64:
+        return (_pack(found),)
+    if kind is float and found == found:
+        return (_number(found),)
     return (_comparable(key, True),)
 
 
@@ -105,9 +109,9 @@ _TEXT: Final = frozenset({str})
 def canonical_key_of(key: object) -> Hashable:
     """Return the canonical form for looking up a key (see `find_key`). Raises `TypeError` if it is not hashable."""
     kind = type(key)
-    if kind in _ITSELF:
+    if kind is str or key is None:
         return key
-    if kind is tuple and _PLAIN.issuperset(map(type, key)):  # type: ignore[call-overload]
+    if kind is int or (kind is tuple and _PLAIN.issuperset(map(type, key))):  # type: ignore[call-overload]
         try:
             return (_pack(key),)
         except (OverflowError, UnicodeEncodeError):
@@ -165,7 +169,7 @@ def _fixed(time: dt.datetime | dt.time) -> dt.timezone | None:
 
 def key_at(where: Hashable, key: bytes) -> Hashable:
     """Return the actual key for a canonical one. `key` is its encoded form."""
-    return decode_key(key) if type(where) is tuple else where
+    return decode(key) if type(where) is tuple else where
 
 
 # Values.
@@ -326,7 +330,7 @@ def _number(value: float | Decimal) -> bytes:
     if -(2**63) <= value < 2**64:
         return _pack(int(value))
     digits, zeros = abs(value), 0
-    step = 1 << (digits.bit_length() // 3).bit_length()
+    step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
     while step:
         shorter, rest = divmod(digits, 10**step)
         if rest:

@@ -16,7 +16,6 @@ Rules:
 from __future__ import annotations
 
 import heapq
-import sys
 import weakref
 from collections.abc import Callable, Collection, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -287,6 +286,12 @@ def items_of(rows: Iterable[tuple[int, bytes, bytes, int]]) -> dict[Hashable, It
     return items
 
 
+def by_actual_keys(items: dict[Hashable, Item], plain: bool) -> Mapping[Hashable, Item]:
+    """Return a mapping with the actual keys of a map that no longer changes. A dict of them would be slow if their
+    hashes collide, and with Python's option `-b` it would warn if it had both "x" and b"x"."""
+    return items if plain else FrozenView(items, plain=False)
+
+
 def content_bytes(items: Collection[Item]) -> int:
     """Return what these items add to `KeyMap.content_bytes`."""
     return sum(2 * len(item.key) + len(item.value) for item in paced(items))
@@ -381,13 +386,7 @@ class KeyMap:
             return None
         if before[-1] is not readable or not all(map(is_, before, after)):
             return None
-        if self.plain:
-            return copied  # type: ignore[no-any-return]
-        if sys.flags.bytes_warning:
-            # With Python's option `-b`, a dict that contains both "x" and b"x" may cause a warning or an error, because
-            # it compares them. A `FrozenView` finds each item by its canonical key (see `equality`).
-            return FrozenView(copied, plain=False)
-        return {key_at(where, item.key): item for where, item in copied.items()}
+        return by_actual_keys(copied, self.plain)
 
     def count(self) -> int:
         """The number of keys."""

@@ -23,6 +23,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, find_key
+from replidict.machine.key_map import by_actual_keys
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
@@ -180,7 +181,7 @@ class Keyspace:
         """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
         return self.map.copy() if self._copy.lists(self.prefix) else self.fetch_all(values=values)[1]
 
-    def fetch_all(self, *, values: bool = True) -> tuple[int, dict[Hashable, Item]]:
+    def fetch_all(self, *, values: bool = True) -> tuple[int, Mapping[Hashable, Item]]:
         """Like `items`, but always ask, and also return the revision."""
         answer = self.ask(self.query_for_all(values=values))
         return answer.revision, self.items_in(answer)
@@ -189,9 +190,11 @@ class Keyspace:
         """Return the query for all keys."""
         return Pairs(pack_text(self.prefix) if self.prefix else None, values=values)
 
-    def items_in(self, answer: Answer) -> dict[Hashable, Item]:
+    def items_in(self, answer: Answer) -> Mapping[Hashable, Item]:
         """Return the items of an answer, in insertion order."""
-        return {self.decode(row.key): row for row in sorted(answer.rows, key=attrgetter("position"))}
+        rows = sorted(answer.rows, key=attrgetter("position"))
+        keys = canonical_keys(row.key for row in rows)
+        return self.own_part(by_actual_keys(dict(zip(keys, rows, strict=True)), tuple not in map(type, keys)))
 
     def pairs(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True

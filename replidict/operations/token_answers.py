@@ -79,10 +79,8 @@ def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
         case q.Find(keys, expected):
             if expected is not None:
                 expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
-            # Equal keys get one row. They are compared as stored bytes, because the hashes of numbers can collide.
-            found = zip(map(copy.machine.items.get, canonical_keys(keys)), keys, strict=True)
-            distinct = {key if item is None else item.key: None for item, key in found}
-            answer = answer_to(copy, q.Find([*distinct], expected))
+            distinct = dict(zip(canonical_keys(keys), keys, strict=True))  # equal keys get one row
+            answer = answer_to(copy, q.Find([*distinct.values()], expected))
             return answer if access.reads_all else replace(answer, count=0)
         case q.Pairs() | q.Count() | q.Last() if not access.may_read(q.unpack_text(query.prefix or b"")):
             return _merged(access, copy, query)

@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from decimal import Decimal
 from itertools import accumulate, chain, count
 from math import inf
 from time import thread_time
@@ -63,9 +62,6 @@ BATCHES_MAX = 64
 
 ITEM_BYTES, DECODED = 2048, 16
 """What a watch, pin or query counts as, and how many times larger a query may be in memory than in its message."""
-
-NUMBER_BYTES = 256 * 1024
-"""What a watch or pin counts as if its key is a `Decimal` or a huge int. Any number of those can have the same hash."""
 
 BACKLOGS_MAX, STALLED = 16, 5.0
 
@@ -176,17 +172,14 @@ class TokenFeed(EffectFeed):
         prefixes = () if self._has_subscribed else self._access.visible(*map(unpack_text, wanted.prefixes))
         self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in prefixes))
         charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
-
-        def may_read(number: int, key: bytes) -> bool:
-            name = (touch := key_touch(key, writes=False)).name
-            if type(name) is Decimal or (type(name) is int and name.bit_length() > 64):
-                charges[number] = NUMBER_BYTES
-            return self._access.allows(touch)
-
-        pins = [pin for pin in paced(wanted.pins) if may_read(*pin)]
-        watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.number, each.key)]
-        self._ask_for("subscribing", sum(charges.values()))  # before the keys are hashed
+        self._ask_for("subscribing", sum(charges.values()))
         self._refund("subscribing")
+
+        def may_read(key: bytes) -> bool:
+            return self._access.allows(key_touch(key, writes=False))
+
+        pins = [(number, key) for number, key in paced(wanted.pins) if may_read(key)]
+        watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.key)]
         self._has_subscribed = True
         super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches))
         for number in (*(number for number, _ in pins), *(each.number for each in watches)):

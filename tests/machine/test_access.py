@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
+from decimal import Decimal
 from typing import get_args
+from uuid import UUID
 
 import pytest
+from msgspec.structs import replace
 
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queues
@@ -97,11 +101,15 @@ def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
     assert refused == "AccessDenied: the token 'app' may not write the key 'flags/b'"
 
 
-def test_a_transaction_is_refused_before_its_keys_are_hashed(machine, monkeypatch):
-    """Thousands of numbers with the same hash would stall every member for minutes, also after a restart."""
-    monkeypatch.delattr(guard.TokenGuard, "_bytes_of_sums")
-    increments = [cmd.Increment(encode_key(n * (2**61 - 1)), encode(1), encode(0)) for n in range(20)]
-    assert all(map(is_denied, Session(machine)(cmd.Transact([], increments))))
+@pytest.mark.parametrize("kind", [int, Decimal, lambda n: (n,), lambda n: UUID(int=n), lambda n: frozenset([n])])
+def test_a_token_cannot_choose_keys_that_collide(kind):
+    """They would make each lookup, and each copy of the map, compare all of them: on every member, and for good."""
+    machine, keys = with_token(replace(APP, write=("",))), [kind(n * sys.hash_info.modulus) for n in range(200)]
+    assert len({*map(hash, keys)}) == 1
+    assert Session(machine)(cmd.Update([(encode_key(key), encode(1)) for key in keys])) == [1]
+    assert len({*map(hash, machine.items)}) > 190
+    copied = machine.copy()
+    assert [*copied] == keys and copied[keys[7]].key == encode_key(keys[7]) and not isinstance(copied, dict)
 
 
 def test_a_batch_adds_to_only_a_few_huge_numbers(machine, monkeypatch):

@@ -197,13 +197,13 @@ def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
 
     class Watched(dict[Any, Any]):
         def pop(self, key: Any) -> Any:  # type: ignore[override]
-            seen.append(([key for key in ("a1", "a2", "b", 1) if machine.find(key)], [*machine.readable.copy()]))
+            seen.append(([key for key in ("a1", "a2", "b", None) if machine.find(key)], [*machine.readable.copy()]))
             return super().pop(key)
 
-    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", 1, "a2")]))
+    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", None, "a2")]))
     machine.items = machine.readable = Watched(machine.items)
     assert do(machine, cmd.DeletePrefix("a")) == 2
-    assert seen == [(["b", 1], ["b", 1])] * 2
+    assert seen == [(["b", None], ["b", None])] * 2
 
 
 def test_a_snapshot_ends_the_index() -> None:

@@ -213,14 +213,11 @@ def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
         monkeypatch.undo()
 
 
-def test_a_reader_cannot_make_a_node_hash_many_colliding_numbers(node):
-    """That takes quadratic time. Equal keys still get only one row."""
-    keys = [encode_key(n * (2**61 - 1)) for n in range(2000)]
+def test_equal_keys_get_one_row(node):
+    """Otherwise a short query could ask for thousands of copies of a large value."""
     node[0] = 1
     with holder_of(node, node.create_token("reader", read="")) as holder:
-        assert len(holder.connect(EVERYTHING).ask(q.Find([encode_key(0.0), *keys])).rows) == 1
-        holder.send(msg.Subscribe([], [*enumerate(keys, 2)]))
-        assert holder.ask(q.NOTHING_BUT_ORDER) is None
+        assert len(holder.connect(EVERYTHING).ask(q.Find([*map(encode_key, (0, 0.0, False, 0))])).rows) == 1
 
 
 def forwarded(*operations):

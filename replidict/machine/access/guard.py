@@ -161,7 +161,7 @@ class TokenGuard:
         if self._unpaced >= _SCAN:  # `paced` would let 2,000 slow operations pass
             self._unpaced = 0
             keep_alive()
-        for part in parts_of(operation):  # first, because hashing keys that the token may not use could take minutes
+        for part in parts_of(operation):  # first, because the other checks decode keys, which may be too long for that
             for touch in touches_of(part):
                 self._access.check(touch)
         for part in parts_of(operation):
