@@ -1154,7 +1154,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Store many values as one command: readers see all of them or none.
 
         If the encoded command would exceed `Options.max_command_bytes`, it is split into several commands, which are
-        applied in order and share one timeout. If one of them fails, the earlier ones stay applied.
+        applied in order and share one timeout. If one of them fails, the earlier ones stay applied. With an access
+        token, the same goes for more than 6,000 keys.
 
         Args:
             other: A mapping, or pairs of keys and values.

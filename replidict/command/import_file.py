@@ -27,6 +27,7 @@ from replidict.command.output import (
 )
 from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import weight_of
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import is_numbered
@@ -82,20 +83,20 @@ class Checked:
                 raise duplicate_key(decode(key), line, first[canonical])
             first[canonical] = line
 
-    def batches(self, *, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+    def batches(self, *, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
-        to a stream or a queue."""
+        to a stream or a queue. With a token, some keys count as several."""
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
-        size = 0
+        size = keys = 0
         for key, value, ttl, job in self._db.execute(f"SELECT key, value, ttl, job FROM entry {where} ORDER BY rowid"):
             entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails))
-            length = entry.size
-            if batch and (len(batch) == BATCH or size + length > BATCH_BYTES):
+            length, weight = entry.size, weight_of(key) if has_token else 1
+            if batch and (keys + weight > BATCH or size + length > BATCH_BYTES):
                 yield batch
-                batch, size = [], 0
+                batch, size, keys = [], 0, 0
             batch.append(entry)
-            size += length
+            size, keys = size + length, keys + weight
         if batch:
             yield batch
 
@@ -183,7 +184,7 @@ def _write(client: Client, checked: Checked) -> int:
     revision = written = 0
     try:
         with progress("Writing") as show:
-            for batch in checked.batches():
+            for batch in checked.batches(has_token=client.has_token):
                 data = msg.encode_entries(batch)
                 revision = client.request(msg.SetManyRequest, data).revision
                 written += len(batch)

@@ -50,7 +50,7 @@ from replidict.errors import (
     raise_copy,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, TOO_MANY_KEYS, work_of
+from replidict.machine.access.guard import BATCH_WORK, TOO_MUCH_WORK, work_of
 from replidict.machine.codec import LABEL, LARGE, encode_large
 from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
@@ -389,8 +389,9 @@ class Proposals:
                 self._refuse([write], NotCommitted(why))
                 continue
             if self.has_token or type(write.operation) is cmd.AsToken:
-                if (its_work := work_of(write.operation)) > BATCH_WORK:
-                    self._refuse([write], EncodingError(TOO_MANY_KEYS))
+                its_work = work_of(write.operation) + (0 if write.before is None else work_of(write.before.operation))
+                if its_work > BATCH_WORK:
+                    self._refuse([write], EncodingError(TOO_MUCH_WORK))
                     continue
                 work += its_work
             if too_new or (writes and (size + write.size > self._options.max_command_bytes or work > BATCH_WORK)):

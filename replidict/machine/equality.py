@@ -34,7 +34,7 @@ from replidict.machine.decoding import (
     read_scalar,
     unpacker,
 )
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import paced, paced_by_size
 
 _pack: Final = Encoder().encode
 
@@ -100,7 +100,7 @@ def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
         found = list(map(_flat, paced(listed)))
     except (_Nested, RecursionError, *MALFORMED):
         found = [None]
-    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced(listed)))
+    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced_by_size(listed)))
 
 
 _TEXT: Final = frozenset({str})

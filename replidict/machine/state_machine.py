@@ -48,7 +48,7 @@ from replidict.machine.queues import OtherEntries
 from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SizeLimit, decode_limit
 from replidict.machine.size.total import size_of
 from replidict.machine.transactions import conflicts, conflicts_under, incremented, transact, transact_under
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
@@ -104,6 +104,7 @@ class StateMachine(KeyMap):
         self._codec = codec
         self._fully_labelled = False
         self._acting_for: str | None = None  # the id of the token whose operation is being performed
+        self._token_work = 0  # the `guard.work_of` of the operations of tokens since the last `take_changes`
         self.hidden: list[Hashable] = []
         """The keys that are hidden from readers, because a `Tick` will remove them."""
         self._retimed: list[Hashable] = []
@@ -155,7 +156,7 @@ class StateMachine(KeyMap):
 
     def take_changes(self) -> Changes:
         """Return the changes since the last call."""
-        taken = self._changes
+        taken, self._token_work = self._changes, 0
         taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
         coordination = self.coordination
@@ -182,7 +183,9 @@ class StateMachine(KeyMap):
     @property
     def has_many_changes(self) -> bool:
         """Whether so much has changed since the last `take_changes` that the node should attend to its other work
-        before it applies more entries."""
+        before it applies more entries. For a token, work that changes nothing counts too."""
+        if self._token_work >= guard.BATCH_WORK // 2:
+            return True
         coordination = self.coordination
         return len(self._changes.rows) + len(coordination.dirty) + len(coordination.queues.dirty_jobs) >= PIECE
 
@@ -423,6 +426,9 @@ class StateMachine(KeyMap):
         return [*map(perform, paced(operations))]
 
     def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
+        self._token_work += guard.work_of(operation)
+        if self._token_work >= guard.BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
+            keep_alive()
         admitted, self._acting_for = checks.admit(operation), checks.token.id
         try:
             return None if admitted is None else self._perform(admitted)

@@ -122,14 +122,14 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     if len(ranges) == 1:
         return [summary([items[key] for key in paced(each.among(paced(items)))]) for each in ranges]
     # The keys are not sorted, because that would hold the GIL for too long.
-    edges = sorted({edge for each in ranges for edge in each.bounds() if edge is not None})
+    edges = sorted({edge for each in paced(ranges) for edge in each.bounds() if edge is not None})
     between: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
     for key, item in paced(items.items()):
         if type(key) is str:
             between[bisect_right(edges, key)].append(item)
     counts, newest = zip(*map(summary, between), strict=True)
     found = []
-    for first, behind in map(KeyRange.bounds, ranges):
+    for first, behind in map(KeyRange.bounds, paced(ranges)):
         part = slice(bisect_right(edges, first), None if behind is None else bisect_right(edges, behind))
         found.append((sum(counts[part]), max(newest[part], default=0)))
     return found
@@ -139,7 +139,7 @@ def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
     found, left = [], len(keys.items)
-    for each in ranges:
+    for each in paced(ranges):
         few = keys.few_in(each)
         if few is None or (left := left - len(few)) < 0:  # the ranges may overlap
             return summaries(keys.items, ranges)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import re
 import sys
 import threading
@@ -16,6 +17,7 @@ from types import CoroutineType, GeneratorType
 from typing import Any
 
 from replidict.errors import EncodingError, SecurityError, brief
+from replidict.machine.access.guard import weight_of
 from replidict.machine.access.rights import outermost
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
@@ -348,22 +350,22 @@ def number_of(value: object, name: str, what: str, below: int = 2**63) -> int:
 
 
 def in_commands(
-    encoded: list[tuple[bytes, bytes]], most: int, more: int
+    encoded: list[tuple[bytes, bytes]], most: int, more: int, most_keys: float = math.inf
 ) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
-    """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, but a
-    larger entry gets a group of its own. Yields each group with its size. `more` is the overhead of each entry in
-    bytes, on top of its key and value."""
+    """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, and
+    `most_keys` the maximum `weight_of` its keys, but a larger entry gets a group of its own. Yields each group with its
+    size. `more` is the overhead of each entry in bytes, on top of its key and value."""
     start, size = 0, sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
-    if size <= most:
+    if size <= min(most, most_keys):  # no key weighs more than its bytes
         yield encoded, size
         return
-    size = 0
-    for end, entry in enumerate(encoded):
-        length = sum(map(len, entry)) + more
-        if end > start and size + length > most:
+    size = keys = 0
+    for end, (key, value) in enumerate(encoded):
+        length, weight = len(key) + len(value) + more, weight_of(key)
+        if end > start and (size + length > most or keys + weight > most_keys):
             yield encoded[start:end], size
-            start, size = end, 0
-        size += length
+            start, size, keys = end, 0, 0
+        size, keys = size + length, keys + weight
     yield encoded[start:], size
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Iterable
 from decimal import Decimal
 from itertools import chain
@@ -26,7 +27,7 @@ from replidict.errors import (
     brief,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import COMPARED_MAX
+from replidict.machine.access.guard import BATCH_WORK, COMPARED_MAX
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
@@ -557,7 +558,9 @@ class Operations(Generic[K, V]):
         """
         clock = self._copy.consensus.clock
         deadline, written, results = clock() + seconds, 0, list[cmd.Result]()
-        for part, size in in_commands(entries, self._options.max_command_bytes, more):
+        # An entry with overhead may be a check and a write with a ttl.
+        most_keys = BATCH_WORK // (3 if more else 1) if self._copy.proposals.has_token else math.inf
+        for part, size in in_commands(entries, self._options.max_command_bytes, more, most_keys):
             try:
                 left = max(deadline - clock(), 0.0) if written else seconds
                 results.append((yield from write(part, size, left)))
@@ -643,6 +646,6 @@ def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictErr
     pause = blame_pause(seconds, "timeout=")
     why = f"{pause or 'its time ran out, or the majority was gone'}. Call it again to do the rest"
     return OutcomeUnknown(
-        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...), and "
+        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...) or a token's limit, and "
         + (str(error) if isinstance(error, LeaseLost) else why)
     )

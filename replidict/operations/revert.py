@@ -21,6 +21,7 @@ from replidict.copy.queries import Find
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import weight_of
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
@@ -123,14 +124,15 @@ class Reverting:
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
         most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
         part: list[Deviation] = []
-        size = 0
+        size = keys = 0
         for each in self.differences:
             length = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + (len(each.then.value) if each.then else 0)
-            if part and (len(part) == KEYS_AT_ONCE or size + length > most or bool(each.then) != bool(part[0].then)):
+            weight = weight_of(each.key)  # so that a token may send each part
+            if part and (keys + weight > KEYS_AT_ONCE or size + length > most or bool(each.then) != bool(part[0].then)):
                 yield part, size
-                part, size = [], 0
+                part, size, keys = [], 0, 0
             part.append(each)
-            size += length
+            size, keys = size + length, keys + weight
         if part:
             yield part, size
 

@@ -20,20 +20,20 @@ from replidict.copy import queries as q
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
 from replidict.copy.key_ranges import TRIES
-from replidict.machine.access.guard import KEYS_MAX, TOO_MANY_KEYS, as_seen_by, count_keys
+from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by, count_keys
 from replidict.machine.access.rights import Access, Touch
 from replidict.machine.access.touches import RANGES_MAX, key_touch
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_range import range_after
 from replidict.operations.answers import answer_to, row_of
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import paced_by_size
 
 
 def _keys(query: q.Find) -> Iterable[Touch]:
     checked = [] if query.expected is None else [key for key, _ in query.expected.checks]
-    if count_keys(keys := [*query.keys, *checked]) > KEYS_MAX:
+    if count_keys(keys := [*query.keys, *checked]) > QUERY_KEYS_MAX:
         raise ValueError(TOO_MANY_KEYS)
-    return (key_touch(key, writes=False) for key in paced(keys))
+    return (key_touch(key, writes=False) for key in paced_by_size(keys))
 
 
 def _entries(query: Any) -> list[Touch]:

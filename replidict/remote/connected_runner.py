@@ -112,6 +112,7 @@ class ConnectedRunner(RemoteRunner):
         network, rng = partial(_network, security), random.Random()
         link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
+        self.copy.proposals.has_token = security.token is not None
         self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)
         try:
             if not workers_will_be_forked():

@@ -242,7 +242,6 @@ class PartialCopy(RemoteCopy):
         if isinstance(message, msg.Granted):
             self.access = Access(message.name, message.read, message.write)
             self.prefixes = self._wanted = self.access.visible(*self._wanted)
-            self.proposals.has_token = True
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
         elif isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:

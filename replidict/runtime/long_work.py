@@ -40,6 +40,16 @@ def _pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
         yield piece
 
 
+def paced_by_size(encoded: Iterable[bytes]) -> Iterator[bytes]:
+    """Like `paced`, for work whose time depends on the size of each element."""
+    size = 0
+    for each in encoded:
+        if (size := size + len(each)) > PIECE * 4:
+            size = 0
+            keep_alive()
+        yield each
+
+
 def free(elements: list[Any]) -> None:
     """Empty a list piece by piece. Freeing a million objects takes as long as a loop over them."""
     while len(elements) > PIECE:

@@ -30,7 +30,7 @@ from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import (
     BATCH_WORK,
-    KEYS_MAX,
+    QUERY_KEYS_MAX,
     TOO_MANY_KEYS,
     count_keys,
     lease_of,
@@ -48,7 +48,7 @@ from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import paced
 from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
-from replidict.server.token_holders import COMMAND_PARTS, is_value
+from replidict.server.token_holders import QUERY_PARTS, is_value
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
@@ -159,7 +159,8 @@ class TokenFeed(EffectFeed):
         if len({*numbers}) < len(numbers):
             raise ValueError("two watches or pins have the same number")
         self.cancel(numbers)
-        if count_keys([*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]) > KEYS_MAX:
+        keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
+        if count_keys(keys) > QUERY_KEYS_MAX:
             raise self._too_much("a process watches too many long keys that are not str")
         if len(self._watches) + len(self._pins) + len(numbers) + len(wanted.prefixes) > WATCHES_MAX:
             raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
@@ -190,7 +191,7 @@ class TokenFeed(EffectFeed):
         if message.number in self._charges:
             raise ValueError("the number of a query is already in use")
         self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
-        if has_more_parts(message.query, COMMAND_PARTS):
+        if has_more_parts(message.query, QUERY_PARTS):
             self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
         else:
             super().ask(message)
@@ -219,9 +220,8 @@ class TokenFeed(EffectFeed):
                 raise WireError("protocol", "it has sent an invalid nonce")
             name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
-            # Each write may bring a second operation with it (see `Write.before`).
             work = accumulate(map(work_of, paced(command.operations)))
-            if any(so_far > 2 * BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
+            if any(so_far > BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from replidict.machine.access.guard import KEYS_MAX
+from replidict.machine.access.guard import QUERY_KEYS_MAX
 from replidict.machine.access.rights import Access, Touch
 from replidict.machine.codec import LABEL
 from replidict.machine.decoding import has_more_parts
@@ -14,9 +14,9 @@ from replidict.transport.framing import WireError
 MESSAGE_BYTES = 4 * 1024 * 1024
 """The maximum size of a message that is not a write or a query."""
 
-MESSAGE_PARTS, COMMAND_PARTS = 200_000, 12 * KEYS_MAX
-"""How many scalars and containers a message may have, and the command or query in it. Each takes memory and time when
-it is decoded, however short it is."""
+MESSAGE_PARTS, QUERY_PARTS = 200_000, 4 * QUERY_KEYS_MAX
+"""How many scalars and containers a message or the command in it may have, and how many a query. Each takes memory and
+time when it is decoded, however short it is."""
 
 _check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
@@ -37,10 +37,10 @@ MESSAGES: dict[type, Touch | None] = {
 message is refused."""
 
 
-def check_parts(data: bytes | bytearray, most: int = MESSAGE_PARTS) -> None:
+def check_parts(data: bytes | bytearray) -> None:
     """Raise `WireError` if a message or command has too many parts to be decoded."""
-    if has_more_parts(data, most):
-        raise WireError("protocol", f"a message has more than {most:,} parts")
+    if has_more_parts(data, MESSAGE_PARTS):
+        raise WireError("protocol", f"a message has more than {MESSAGE_PARTS:,} parts")
 
 
 def check_message(access: Access, message: msg.FromConnected, size: int) -> None:
@@ -48,7 +48,7 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     if size > MESSAGE_BYTES and not isinstance(message, msg.Forward | msg.AskQuery):
         raise WireError("protocol", f"a message of {size:,} bytes is too large")
     if isinstance(message, msg.Forward):
-        check_parts(message.command, COMMAND_PARTS)
+        check_parts(message.command)
     if isinstance(message, msg.Connect) and message.subscribe is None:
         raise WireError("protocol", "a process with a token can't get the log")
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))

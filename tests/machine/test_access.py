@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextvars import copy_context
 from decimal import Decimal
 from typing import get_args
 from uuid import UUID
@@ -20,6 +21,7 @@ from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Refusal
 from replidict.machine.queues import key_of
+from replidict.runtime.long_work import on_long_work
 from tests.support.state_machine import NONCE, apply_next, batch, do, opened, perform, reloaded, results
 from tests.support.token_holder import Generator
 
@@ -110,6 +112,20 @@ def test_a_token_cannot_choose_keys_that_collide(kind):
     assert len({*map(hash, machine.items)}) > 190
     copied = machine.copy()
     assert [*copied] == keys and copied[keys[7]].key == encode_key(keys[7]) and not isinstance(copied, dict)
+
+
+def test_a_node_takes_a_break_after_much_work_for_a_token(machine):
+    """Otherwise it would apply hundreds of entries that change nothing in one step, without a heartbeat."""
+    session, signs = Session(machine), []
+    looks = cmd.Transact([(encode_key(f"own/{n}"), None) for n in range(300)], [])
+    context = copy_context()
+    context.run(on_long_work.set, lambda: signs.append(1))
+    for _ in range(10):
+        assert not machine.has_many_changes
+        context.run(session, looks)
+    assert machine.has_many_changes and signs
+    machine.take_changes()
+    assert not machine.has_many_changes
 
 
 def test_a_batch_adds_to_only_a_few_huge_numbers(machine, monkeypatch):

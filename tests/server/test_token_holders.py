@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from replidict import AccessDenied, Archive, Options, ReplicatedDict, ReplidictError
+from replidict import AccessDenied, Archive, EncodingError, Options, ReplicatedDict, ReplidictError
 from replidict.copy import effects as fx
 from replidict.copy import queries as q
 from replidict.machine import commands as cmd
@@ -25,7 +25,7 @@ from replidict.operations import token_answers
 from replidict.protocol import copy_messages as msg
 from replidict.server import token_feed
 from replidict.server.effect_feed import TRANSACT_LOCKS_MAX
-from replidict.server.token_holders import COMMAND_PARTS, MESSAGE_PARTS, MESSAGES, is_value
+from replidict.server.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
@@ -184,17 +184,25 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
 def test_one_call_names_a_limited_number_of_keys(node, token):
     """The call is refused, and the program goes on. A long key that is not a str counts as many."""
     with connect(node, node.create_token("all", write=""), copy=False) as d:
-        refused = {(n, bytes(4000)): 1 for n in range(100)}
-        with pytest.raises(ReplidictError, match="at most 100,000 keys"):
-            d.update(refused)
-        with pytest.raises(ReplidictError, match="at most 100,000 keys"):
-            d.transact(lambda t: t.update(refused))
+        for refused in ({(n, bytes(4000)): 1 for n in range(3)}, dict.fromkeys(range(6001))):
+            with pytest.raises(EncodingError, match="at most 6,000 keys"):
+                d.transact(lambda t, refused=refused: t.update(refused))
         d.update({"x" * 60_000 + str(n): 1 for n in range(7)})
     with holder_of(node, token) as holder:
         holder.connect(msg.Subscribe([], []))
-        for many in (guard.KEYS_MAX + 1, COMMAND_PARTS):
+        for many in (guard.QUERY_KEYS_MAX + 1, QUERY_PARTS):
             assert "at most 100,000 keys" in holder.ask(q.Find([encode_key(1)] * many)).error[1]
     assert len(node) == 7
+
+
+@pytest.mark.parametrize("keys", [[*map(str, range(6001))], [(n, bytes(4080)) for n in range(3)]], ids=["many", "long"])
+def test_calls_that_need_not_be_atomic_are_split(node, keys):
+    """Each step is one revision, and fits in a batch."""
+    with connect(node, node.create_token("all", write=""), copy=False) as d:
+        d.update(dict.fromkeys(keys, 1))
+        assert d.revision == 2
+        d.set_many(dict.fromkeys(keys, 2), ttl=3600)
+        assert d.delete_many(keys) == len(keys)
 
 
 def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
@@ -226,8 +234,8 @@ def forwarded(*operations):
 
 TOO_MUCH = {
     "numbers": lambda: msg.Cancel([1] * MESSAGE_PARTS),
-    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * COMMAND_PARTS, None)),
-    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (2 * guard.KEYS_MAX + 1))),
+    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * MESSAGE_PARTS, None)),
+    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (guard.BATCH_WORK + 1))),
     "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
     "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
 }

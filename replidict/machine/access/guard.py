@@ -22,7 +22,7 @@ from replidict.errors import AccessDenied, LeaseLost
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Access
 from replidict.machine.access.tokens import TokenRecord
-from replidict.machine.access.touches import Part, check_arguments, parts_of, touches_of
+from replidict.machine.access.touches import OTHER_KEY_MAX, Part, check_arguments, parts_of, touches_of
 from replidict.machine.codec import encode_key
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.equality import canonical_key
@@ -50,25 +50,30 @@ LONG_REQUESTS_MAX, SHORT_REQUEST_BYTES = 1000, 500
 COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
 
-BATCH_WORK = 10_000
-"""How much `work_of` the writes of one batch may have. No entry of the log may hold up the nodes for long."""
+BATCH_WORK = 6000
+"""How much `work_of` the writes of one batch may have. The unit is one key of an `Update`. A full batch takes a small
+part of an election timeout."""
 
-KEYS_MAX = 100_000
-"""How many keys one write or query may name, as `count_keys` counts them. Such a write fills a batch."""
-
-TOO_MANY_KEYS = (
-    f"with a token, one call or transaction may name at most {KEYS_MAX:,} keys, or fewer if they are long and not "
-    "str: use fewer at a time"
+TOO_MUCH_WORK = (
+    f"with a token, one transaction may read and write at most {BATCH_WORK:,} keys, or fewer if they have a ttl or are "
+    "not str: use fewer at a time. Nothing was written"
 )
 
-_SCAN = BATCH_WORK // 32
+QUERY_KEYS_MAX = 100_000
+"""How many keys one query may name, as `count_keys` counts them."""
+
+TOO_MANY_KEYS = (
+    f"with a token, one call may read at most {QUERY_KEYS_MAX:,} keys, or fewer if they are not str: read fewer"
+)
+
+_OPERATION = 4
+_SCAN = BATCH_WORK // 8
 _AS_TOKEN = BATCH_WORK // 64  # each has a guard of its own, so nothing else limits their results and sums together
 _WORK: dict[type, int] = {
-    cmd.Take: 100,
-    cmd.PassJob: _SCAN,
-    **dict.fromkeys(
-        [cmd.CompareAndSet, cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN
-    ),
+    cmd.Take: BATCH_WORK // 100,
+    cmd.CompareAndSet: BATCH_WORK // 32,
+    cmd.PassJob: BATCH_WORK // 32,
+    **dict.fromkeys([cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN),
 }
 
 LEASES_END_WITHIN = 10_000
@@ -83,25 +88,32 @@ _Ranges = list[tuple[KeyRange, int, int]]
 
 
 def work_of(operation: Part) -> int:
-    """Return how long an operation may take, relative to a plain write. Some must search all keys, or a large value."""
+    """Return how long an operation may take, in the unit of `BATCH_WORK`. Some search all keys, or a large value."""
     if isinstance(operation, cmd.Fenced | cmd.Expiring):
         return work_of(operation.operation)
     if isinstance(operation, cmd.AsToken):
         return max(work_of(operation.operation), _AS_TOKEN)
     if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
-        return 1 + len(operation.leases) // 4
+        return _OPERATION + len(operation.leases) // 2
     keys = count_keys(operation.named_keys())
     if isinstance(operation, cmd.Transact):
-        keys += sum(isinstance(write, cmd.Enqueue | cmd.ImportJob) for write in operation.writes)
-    return max(_WORK.get(type(operation), 1), -(-keys * BATCH_WORK // KEYS_MAX))
+        keys += sum(type(write) not in (cmd.Put, cmd.Delete) for write in paced(operation.writes))
+    return max(_WORK.get(type(operation), _OPERATION), keys)
 
 
 def count_keys(keys: Collection[bytes]) -> int:
-    """Count encoded keys. A long key that is not a str counts as several, because Python code has to take it apart."""
-    return len(keys) + sum(len(key) // 4 for key in paced(keys) if len(key) > 32 and key[0] not in _STR_HEADS)
+    """Return the sum of `weight_of` for these keys."""
+    return sum(map(weight_of, paced(keys)))
 
 
-_STR_HEADS = frozenset([*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB])
+def weight_of(key: bytes) -> int:
+    """Return how many keys an encoded key counts as. Python code has to take a float or an extension apart, so those
+    count as several."""
+    return 1 + min(len(key), OTHER_KEY_MAX) // 2 if key and key[0] not in _QUICK_HEADS else 1
+
+
+_QUICK_HEADS = frozenset([*range(0x80), *range(0xA0, 0xC7), *range(0xCC, 0xD4), 0xD9, 0xDA, 0xDB, *range(0xE0, 0x100)])
+"""The first bytes of None, a bool, an int of up to 64 bits, a str and bytes."""
 
 
 def result_bytes(results: Iterable[Any]) -> int:
@@ -120,9 +132,13 @@ def as_seen_by(access: Access, keys: KeyMap, ranges: _Ranges) -> _Ranges:
     are unchanged if, and only if, what it may read of them is."""
     if all(access.may_read(whole.prefix) for whole, _, _ in ranges):
         return ranges
-    parts = [[whole._replace(prefix=prefix) for prefix in access.visible(whole.prefix)] for whole, _, _ in ranges]
+    parts = []
+    for whole, _, _ in ranges:
+        keep_alive()  # a token may have a thousand prefixes
+        parts.append([whole._replace(prefix=prefix) for prefix in access.visible(whole.prefix)])
     summaries = iter(summaries_in(keys, [*chain.from_iterable(parts)]))
     for (_, count, newest), its_parts in zip(ranges, parts, strict=True):
+        keep_alive()
         found = [*islice(summaries, len(its_parts))]
         if (sum(each for each, _ in found), max((each for _, each in found), default=0)) != (count, newest):
             return [(KeyRange("", behind=""), 1, 0)]  # an empty range never has a key
@@ -147,7 +163,7 @@ class TokenGuard:
     def __init__(self, keys: KeyMap, token: TokenRecord) -> None:
         self._keys, self._coordination = keys, keys.coordination
         self.token, self._access = token, token.access
-        self._new_requests = self._sum_bytes = self._unpaced = 0
+        self._new_requests = self._sum_bytes = 0
         self._new_series: set[str] = set()
 
     def admit(self, operation: cmd.Operation) -> cmd.Operation | None:
@@ -157,10 +173,6 @@ class TokenGuard:
         """
         if operation == _NO_CHANGE:
             return None
-        self._unpaced += work_of(operation)
-        if self._unpaced >= _SCAN:  # `paced` would let 2,000 slow operations pass
-            self._unpaced = 0
-            keep_alive()
         for part in parts_of(operation):  # first, because the other checks decode keys, which may be too long for that
             for touch in touches_of(part):
                 self._access.check(touch)
