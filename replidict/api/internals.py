@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +14,7 @@ from replidict.copy.statistics import Recent
 from replidict.copy.waiting import acting_for as acting_for
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
-from replidict.operations.value_codec import Typing
+from replidict.operations.value_codec import Typing, ValueCodec
 from replidict.options import Options
 from replidict.server.node_runner import NodeRunner
 
@@ -46,6 +47,14 @@ def for_serving(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
     """Return a dict with the same keys as `d`, whose values are only fit for `to_json` (see `decode_untrusted`)."""
     core = core_of(d)
     return SubDict(core.view(core.keyspace, core.codec.for_serving()))
+
+
+def undecoded(d: ReplicatedDict[Any, Any]) -> tuple[ReplicatedDict[Any, bytes], Callable[[object, bytes], Any]]:
+    """Return a dict for reading the encoded values of `d`, and the function that decodes the value of a key."""
+    core = core_of(d)
+    codec = ValueCodec(core.codec.codec, core.options)
+    codec.decode, codec.decode_quickly = lambda key, data: data, bytes
+    return SubDict(core.view(core.keyspace, codec)), core.codec.decode
 
 
 def options_of(d: ReplicatedDict[Any, Any]) -> Options:

@@ -48,6 +48,7 @@ from replidict.http.requests import (
     value_of,
 )
 from replidict.http.streams import Live, StatusPage, Watches
+from replidict.http.values import Values
 from replidict.token_keys import is_token
 
 # -- request metrics --------------------------------------------------------------------------------------------------
@@ -178,8 +179,9 @@ register_url_convertor("replidict_key", _Key())
 class Endpoints:
     """The endpoints for keys and values, and for the state of the node."""
 
-    def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
+    def __init__(self, d: ReplicatedDict[Any, Any], values: Values) -> None:
         self._dict, self._aio, options = d, for_serving(d).aio, options_of(d)
+        self._values = values
         self._max_key_bytes = options.max_key_bytes
         # An encoded value is up to 5 bytes longer than the body, because it includes the type and length.
         self._bodies = Bodies(options.max_value_bytes - 5)
@@ -211,7 +213,7 @@ class Endpoints:
         reading = reading_of(parameters_of(request, _READING))
         condition = condition_of(request)
         await catch_up(self._aio, *reading)
-        seen = await self._aio.versioned(key, timeout=reading.timeout)
+        seen = await self._values.stored.aio.versioned(key, timeout=reading.timeout)
         await caller_of(request).check_valid()
         caller_of(request).check_room()
         if condition is not None and not condition.holds(None if seen is None else seen.revision):
@@ -220,7 +222,9 @@ class Endpoints:
             return Response(status_code=304, headers=_headers(seen.revision))
         if seen is None:
             raise _absent(key)
-        body, content_type = body_of(seen.value)
+        data, values = seen.value, self._values
+        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data)))
+        caller_of(request).check_room()
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
 
@@ -392,7 +396,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     if token is not None and is_token(token):
         raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
     d = without_type(dict_of(d))
-    store, live, metrics = Endpoints(d), Live(d), Metrics(d)
+    values = Values(d)
+    store, live, metrics = Endpoints(d, values), Live(d), Metrics(d)
     page = StatusPage(asks_for_token=token is not None)
 
     @asynccontextmanager
@@ -400,6 +405,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         yield
         store.close()
         live.bulkhead.close()
+        values.bulkhead.close()
 
     app = Starlette(
         routes=[
@@ -409,7 +415,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
             Route("/kv", store.list),
             Route("/kv/{key:replidict_key}", store.item, methods=["GET", "PUT", "DELETE", "POST"]),
             Route("/transaction", store.transaction, methods=["POST"]),
-            Route("/watch", Watches(for_serving(d)).watch),
+            Route("/watch", Watches(values).watch),
             Route("/status", store.status),
             Route("/members", store.members),
             Route("/locks", store.locks),

@@ -330,6 +330,9 @@ TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
 JSON = "application/json"
 
+MAX_BITS = 2**19
+"""The size of the largest int that is sent. Converting it to digits holds the GIL for some milliseconds."""
+
 
 def is_json(parameters: dict[str, str]) -> bool:
     """Whether the body of a PUT is to be parsed as JSON. Raises `Problem` for any other `type`."""
@@ -357,6 +360,11 @@ def value_of(body: bytes, content_type: str) -> str | bytes:
         return body
 
 
+def json_of(value: Any) -> str:
+    """Like `to_json`, but refuse an int of more than `MAX_BITS` bits."""
+    return to_json(value, MAX_BITS)
+
+
 def body_of(value: Any) -> tuple[bytes, str]:
     """Return the response body for a value, and its content type. Raises `Problem` if the value is neither text nor
     bytes, and JSON can't represent it."""
@@ -368,7 +376,7 @@ def body_of(value: Any) -> tuple[bytes, str]:
     if isinstance(value, bytes | bytearray):
         return bytes(value), BYTES
     try:
-        return to_json(value).encode(), JSON
+        return json_of(value).encode(), JSON
     except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
         raise Problem(
             "not-representable", f"JSON can't represent this {type(value).__name__}: {error}; read it with Python"

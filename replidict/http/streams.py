@@ -26,11 +26,12 @@ from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, rece
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
-from replidict.errors import AccessDenied, EncodingError, HistoryLost, ReplidictError
+from replidict.errors import AccessDenied, DecodingError, HistoryLost, ReplidictError
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.problems import Problem
-from replidict.http.requests import parameters_of
+from replidict.http.requests import json_of, parameters_of
+from replidict.http.values import Values
 from replidict.machine.codec import Json, to_json
 from replidict.runtime.shares import Shares
 from replidict.status import LockInfo, Member, Status
@@ -105,8 +106,8 @@ CHECK_SECONDS = 1.0
 class Watches:
     """The endpoint `/watch`. Counts its open streams."""
 
-    def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
-        self._dict = d
+    def __init__(self, values: Values) -> None:
+        self._dict, self._values = values.stored, values
         self._open = Shares()
 
     async def watch(self, request: Request) -> Response:
@@ -135,7 +136,10 @@ class Watches:
             await caller.check_valid()
             if change is not None:
                 caller.check_room()
-                return f"id: {change.revision}\ndata: {_data(change)}\n\n"
+                stored = (data for event in change.events for data in (event.value, event.previous) if data is not None)
+                data = await self._values.convert(stored, partial(_data, change, self._values.decode))
+                caller.check_room()
+                return f"id: {change.revision}\ndata: {data}\n\n"
             if (seconds := deadline - time.monotonic()) <= 0:
                 return None
 
@@ -152,8 +156,6 @@ class Watches:
                     last_id = watch.revision
         except HistoryLost as lost:
             yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
-        except EncodingError as error:
-            yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
         except AccessDenied as error:
             yield _denied(error)
         except Problem as problem:
@@ -162,21 +164,27 @@ class Watches:
             yield ": this node has stopped\n\n"
 
 
-def _data(change: Change[str, Any]) -> str:
+def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any]) -> str:
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            fields["value"] = _shown(event.value, fields)
-        fields["previous"] = _shown(event.previous, fields)
+            fields["value"] = _shown(event.value, decode, fields)
+        fields["previous"] = _shown(event.previous, decode, fields)
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(value: Any, fields: dict[str, object]) -> Json:
-    """Return the value as JSON. If that is impossible, return null and add the reason to `fields`."""
+def _shown(data: bytes | None, decode: Callable[[object, bytes], Any], fields: dict[str, object]) -> Json:
+    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`, because a
+    client that reconnects would get an error again."""
     try:
-        return Json(to_json(value))
+        value = None if data is None else decode(fields["key"], data)
+    except DecodingError as error:
+        fields["unshown"] = str(error)
+        return Json("null")
+    try:
+        return Json(json_of(value))
     except (TypeError, ValueError, RecursionError, NotImplementedError):
         fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, localcontext
 from enum import Enum
 from functools import cache
-from itertools import chain
+from itertools import chain, repeat
 from traceback import format_exception_only
 from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
@@ -25,10 +25,10 @@ from replidict.machine.decoding import (
     MALFORMED,
     MAX_DEPTH,
     SAFETY,
-    UnhashedBuilder,
     ValueBuilder,
     fold,
     unpack,
+    unpack_unhashed,
 )
 
 # -- large encoding ---------------------------------------------------------------------------------------------------
@@ -215,11 +215,11 @@ def decode(data: bytes, /) -> Any:
 
 def decode_untrusted(data: bytes, /) -> Any:
     """Like `decode`, but in linear time, for a node that only needs a number or `to_json`. The sets and dicts of a
-    large value may have other types (see `UnhashedBuilder`)."""
+    large value may have other types (see `unpack_unhashed`)."""
     if len(data) <= HASHED_MAX:
         return decode(data)
     try:
-        return fold(data, UnhashedBuilder(), MAX_DEPTH)
+        return unpack_unhashed(data)
     except (RecursionError, *MALFORMED) as error:
         _refuse(data, error)
 
@@ -536,30 +536,36 @@ class Json(str):
     __slots__ = ()
 
 
-def to_json(value: Any) -> str:
+def to_json(value: Any, max_bits: int | None = None) -> str:
     """Return a value as human-readable JSON: times in ISO 8601, Decimal and UUID as text, bytes in Base64.
 
-    Raises `TypeError`, `ValueError`, `RecursionError` or `NotImplementedError` for values that JSON can't express.
+    Raises `TypeError`, `ValueError`, `RecursionError` or `NotImplementedError` for values that JSON can't express, and
+    `ValueError` for an int with more than `max_bits` bits.
     """
     kind = type(value)
     if kind is dict:
         if not all(type(key) is str for key in value):
             raise TypeError("not all keys of a dict are text")
-        return "{" + ", ".join(f"{json.dumps(key)}: {to_json(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{_json_scalar(key)}: {to_json(item, max_bits)}" for key, item in value.items()) + "}"
     if kind in (set, frozenset):
         value = sorted(value, key=encode)
     if kind in (list, tuple, set, frozenset):
-        return "[" + ", ".join(map(to_json, value)) + "]"
+        return "[" + ", ".join(map(to_json, value, repeat(max_bits))) + "]"
     if kind is int:
+        if max_bits is not None and value.bit_length() > max_bits:
+            raise ValueError(f"an int has more than {max_bits:,} bits")
         return digits(value)
     if kind in (str, float, bool, type(None)):
-        return json.dumps(value, allow_nan=False)
+        return _json_scalar(value)
     if kind is Json:
         return value  # type: ignore[no-any-return]
     simple = msgspec.to_builtins(value)
     if type(simple) is kind:
         raise TypeError(f"JSON has nothing for the type {kind.__name__}")
-    return to_json(simple)
+    return to_json(simple, max_bits)
+
+
+_json_scalar: Final = json.JSONEncoder(allow_nan=False).encode
 
 
 def literal(value: Any) -> str:

@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol, TypeAlias
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
-from msgspec import Struct
-from msgspec.msgpack import Decoder
+from msgspec import Raw, Struct, ValidationError
+from msgspec.msgpack import Decoder, Ext
 
 from replidict.runtime.long_work import paced
 
@@ -301,29 +301,41 @@ HASHED_MAX: Final = 16 * 1024
 encoded bytes, that takes some milliseconds."""
 
 
-class UnhashedBuilder:
-    """A `Maker` that hashes nothing but str, whose hashes are random. A set becomes a list. A dict with other keys,
-    which JSON can't represent either, becomes `{None: None}`."""
+_open_array: Final = Decoder(list[Raw]).decode
+_open_map: Final = Decoder(dict[str, Raw]).decode
 
-    leaf = staticmethod(_decode_scalar)
-    array = list
 
-    @staticmethod
-    def extension(code: int, data: bytes | memoryview) -> Any:
-        """Return a scalar. Times are made of MessagePack, which could hide a map."""
-        if 8 <= code <= 11 and len(data) > HASHED_MAX:
-            raise ValueError("a time is too long")
-        return build_leaf(code, data)
+def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
+    """Like `unpack`, but hash nothing but str, whose hashes are random, in a part of over `HASHED_MAX` bytes. Such a
+    set becomes a list. Such a dict with other keys, which JSON can't represent either, becomes `{None: None}`."""
+    if len(data) <= HASHED_MAX:
+        return unpack(data)  # type: ignore[arg-type]  # any buffer will do
+    if depth > MAX_DEPTH:
+        raise NotEncoded(f"nested more than {MAX_DEPTH} containers deep")
 
-    @staticmethod
-    def container(code: int, parts: list[Any]) -> Any:
-        """Return a dict, a tuple, or the list for a set."""
-        return UnhashedBuilder.mapping(parts) if code == 6 else tuple(parts) if code == 3 else parts
+    def items(array: bytes | Raw) -> list[Any]:
+        return [unpack_unhashed(part, depth + 1) for part in _open_array(array)]
 
-    @staticmethod
-    def mapping(parts: list[Any]) -> dict[Any, Any]:
-        """Return a dict. `parts` has alternating keys and values."""
-        return ValueBuilder.mapping(parts) if {str}.issuperset(map(type, parts[::2])) else {None: None}
+    head = memoryview(data)[0]
+    if 0x90 <= head < 0xA0 or head in (0xDC, 0xDD):
+        return items(data)
+    if 0x80 <= head < 0x90 or head in (0xDE, 0xDF):
+        try:
+            opened = _open_map(data)
+        except ValidationError:
+            return {None: None}
+        return {key: unpack_unhashed(part, depth + 1) for key, part in opened.items()}
+    found = _decode_scalar(data)
+    if type(found) is not Ext:
+        return found
+    if 8 <= (code := found.code) <= 11:
+        raise ValueError("a time is too long")  # times are made of MessagePack, which could hide a map
+    if code not in EXTENSIONS_OF_ITEMS:
+        return build_leaf(code, found.data)
+    parts = items(found.data)
+    if code == 6:
+        return build_container(code, parts) if {str}.issuperset(map(type, parts[::2])) else {None: None}
+    return tuple(parts) if code == 3 else parts
 
 
 Unpack: TypeAlias = Callable[[bytes | memoryview], Any]

@@ -7,6 +7,7 @@ import datetime
 import logging
 import os
 import random
+import threading
 from contextlib import ExitStack, suppress
 from typing import get_args
 
@@ -16,7 +17,10 @@ from msgspec import inspect
 
 from replidict import AccessDenied, EncodingError, ReplidictError
 from replidict.client import Client
-from replidict.copy.waiting import acting_for
+from replidict.copy.calls import Prepared
+from replidict.copy.waiting import Waiter, acting_for, run
+from replidict.http import requests
+from replidict.machine import commands as cmd
 from replidict.machine import decoding
 from replidict.machine.codec import decode, decode_untrusted, encode, encode_key, to_json
 from replidict.machine.queues import DIGITS, key_of
@@ -30,6 +34,7 @@ from replidict.transport.framing import WireError, frame
 from tests.support.clusters import QUICK, cluster, wait_until, wire_of
 from tests.support.event_source import EventSource
 from tests.support.http import request, serving
+from tests.support.internals import copy_of
 from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
 from tests.support.wire import SECRET
 
@@ -152,16 +157,43 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     assert not built
 
 
+def test_no_value_holds_up_the_http_port(both, monkeypatch):
+    """A large value is converted in a thread. A huge int would hold the GIL even there, so it is refused."""
+    node, _ = both
+    node.update(large=[*range(10_000)], huge=[2**600_000])
+    threads, convert = [], requests.to_json
+    monkeypatch.setattr(
+        requests, "to_json", lambda *given: threads.append(threading.current_thread().name) or convert(*given)
+    )
+    with serving(node) as (port, _), EventSource(port) as watch:
+        assert [request(port, "GET", f"/kv/{key}")[0] for key in ("large", "huge")] == [200, 406]
+        node["huge"] = 1
+        assert "unshown" in watch.message()["events"][0]
+    assert threads and all("converting" in name for name in threads)
+
+
+def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both):
+    """If it ended the stream, the client would reconnect and meet the same value again."""
+    node, _ = both
+    with serving(node) as (port, _), EventSource(port) as watch:
+        run(copy_of(node), Waiter.write, Prepared(cmd.Put(KEY, b"\xd4\x63\x00"), 20), 60.0)
+        assert "can't be decoded" in watch.message()["events"][0]["unshown"]
+        node["app/key"] = 1
+        assert watch.message()["events"][0]["value"] == 1
+
+
 def test_untrusted_values_have_the_same_json():
     """What JSON can't represent is refused as before."""
     padding = "x" * decoding.HASHED_MAX
     value = [padding, {"a": (1, {2, (3,)}), "\ud800": frozenset("ab")}, datetime.date(2030, 1, 2), 10**30, b"", None]
     assert to_json(decode_untrusted(encode(value))) == to_json(value)
-    for keys in ({1: 2}, {(1,): 2}):
+    large = {"a": (padding, {padding, 1}), "b": {"\ud800": padding}, "c": [bytearray(20_000), 2**140_000]}
+    assert to_json(decode_untrusted(encode(large))) == to_json(large)
+    for keys in ({1: 2}, {(1,): 2}, {1: padding}, {(1,): padding}):
         with pytest.raises(TypeError, match="not all keys"):
             to_json(decode_untrusted(encode([padding, keys])))
     for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
-        with pytest.raises(EncodingError, match=r"middle|too long"):
+        with pytest.raises(EncodingError, match=r"truncated|too long"):
             decode_untrusted(data)
 
 
