@@ -48,7 +48,7 @@ from replidict.http.requests import (
     value_of,
 )
 from replidict.http.streams import Live, StatusPage, Watches
-from replidict.http.values import Values
+from replidict.http.values import StoredValues
 from replidict.token_keys import is_token
 
 # -- request metrics --------------------------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ register_url_convertor("replidict_key", _Key())
 class Endpoints:
     """The endpoints for keys and values, and for the state of the node."""
 
-    def __init__(self, d: ReplicatedDict[Any, Any], values: Values) -> None:
+    def __init__(self, d: ReplicatedDict[Any, Any], values: StoredValues) -> None:
         self._dict, self._aio, options = d, for_serving(d).aio, options_of(d)
         self._values = values
         self._max_key_bytes = options.max_key_bytes
@@ -396,7 +396,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     if token is not None and is_token(token):
         raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
     d = without_type(dict_of(d))
-    values = Values(d)
+    values = StoredValues(d)
     store, live, metrics = Endpoints(d, values), Live(d), Metrics(d)
     page = StatusPage(asks_for_token=token is not None)
 

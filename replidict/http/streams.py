@@ -31,7 +31,7 @@ from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.problems import Problem
 from replidict.http.requests import json_of, parameters_of
-from replidict.http.values import Values
+from replidict.http.values import StoredValues
 from replidict.machine.codec import Json, to_json
 from replidict.runtime.shares import Shares
 from replidict.status import LockInfo, Member, Status
@@ -106,7 +106,7 @@ CHECK_SECONDS = 1.0
 class Watches:
     """The endpoint `/watch`. Counts its open streams."""
 
-    def __init__(self, values: Values) -> None:
+    def __init__(self, values: StoredValues) -> None:
         self._dict, self._values = values.stored, values
         self._open = Shares()
 

@@ -21,7 +21,7 @@ _LONG_TEXT_OR_BYTES = (b"\xc5", b"\xc6", b"\xda", b"\xdb")
 Converted = TypeVar("Converted")
 
 
-class Values:
+class StoredValues:
     """The stored values of a dict. Use it only in the event loop's thread."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:

@@ -309,7 +309,7 @@ def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
     """Like `unpack`, but hash nothing but str, whose hashes are random, in a part of over `HASHED_MAX` bytes. Such a
     set becomes a list. Such a dict with other keys, which JSON can't represent either, becomes `{None: None}`."""
     if len(data) <= HASHED_MAX:
-        return unpack(data)  # type: ignore[arg-type]  # any buffer will do
+        return unpack(data)
     if depth > MAX_DEPTH:
         raise NotEncoded(f"nested more than {MAX_DEPTH} containers deep")
 
@@ -331,8 +331,8 @@ def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
     if 8 <= (code := found.code) <= 11:
         raise ValueError("a time is too long")  # times are made of MessagePack, which could hide a map
     if code not in EXTENSIONS_OF_ITEMS:
-        return build_leaf(code, found.data)
-    parts = items(found.data)
+        return build_leaf(code, bytes(found.data))
+    parts = items(bytes(found.data))
     if code == 6:
         return build_container(code, parts) if {str}.issuperset(map(type, parts[::2])) else {None: None}
     return tuple(parts) if code == 3 else parts

@@ -37,7 +37,7 @@ from replidict import (
 from replidict.copy.dict_copy import DictCopy
 from replidict.http import streams
 from replidict.http.access import Caller
-from replidict.http.values import Values
+from replidict.http.values import StoredValues
 from replidict.node.backups import Backups
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.server import attached_processes
@@ -142,7 +142,7 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
     def begin(d: Dict) -> Awaitable[list[Any]]:
-        watches, request.scope["dict"] = streams.Watches(Values(d)), d
+        watches, request.scope["dict"] = streams.Watches(StoredValues(d)), d
         return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
     assert before_attaching(tmp_path, begin) == "'EventStream Problem'"
