@@ -77,7 +77,7 @@ class Worker(BaseWorker):
             self._begin_stop()
             had_jobs = self._abandon()
             for task in tasks:
-                if not task.cancelling():
+                if not (self._task.cancelling() and task.cancelling()):  # don't interrupt a handler's cleanup
                     task.cancel()
             try:
                 await waiter.run(self._settle(had_jobs))
@@ -86,12 +86,14 @@ class Worker(BaseWorker):
                 self._ended.set()
 
     async def _run(self, slot: Slot) -> None:
-        waiter = slot.waiter
-        assert isinstance(waiter, TaskWaiter)
+        waiter, task = slot.waiter, asyncio.current_task()
+        assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:
             while (job := await waiter.run(self._next(slot))) is not None:
                 await self._run_job(slot, job)
+                while task.cancelling():  # before Python 3.13, a `TaskGroup` that fails leaves this count raised
+                    task.uncancel()
         except Exception as error:  # noqa: BLE001 -- `work` raises it
             self._fail(error)
 

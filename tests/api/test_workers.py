@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -128,6 +128,17 @@ def test_a_job_that_does_not_fit_the_type_is_skipped(d, start, caplog):
         until_done(d)
     assert (seen, states(d)) == ([Mail("ann")], [("failed", 1)])
     assert "can't decode a job" in caplog.text
+
+
+def test_a_job_that_does_not_fit_is_passed_to_a_worker_that_it_fits(d, start):
+    seen = []
+    with start(d, seen.append, {"type": int, "max_attempts": 1}, concurrency=2):
+        until_waiting(d, 2)
+        with start(d, seen.append, {"type": Mail, "max_attempts": 1}):
+            until_waiting(d, 3)
+            put(d, {"to": "ann"})
+            until_done(d)
+    assert [(job.value, job.attempts) for job in seen] == [(Mail("ann"), 1)]
 
 
 @pytest.mark.parametrize(("limits", "most"), [({}, 1.3), ({"max_attempts": 3}, 1.3), ({"time_limit": 600}, 2.3)])
@@ -275,16 +286,34 @@ def test_the_end_of_an_event_loop_uses_no_attempt(d):
 
 
 @in_a_loop
-async def test_a_cancelled_subtask_only_fails_its_job(d):
+async def test_cancellations_within_a_handler_only_concern_its_job(d):
+    """Before Python 3.13, a `TaskGroup` whose task fails leaves the handler's task marked as being cancelled."""
+    cancelled = asyncio.Event()
+
+    async def fail():
+        raise OSError
+
     async def handle(job):
+        if job.attempts != 2:
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
         if job.attempts == 1:
+            raise OSError
+        if job.attempts == 2:
             task = asyncio.create_task(asyncio.sleep(600))
             task.cancel()
             await task
+        try:
+            await d.aio.set("attempt", job.attempts)
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
 
     put(d, 1)
-    async with d.aio.queue("jobs/").worker(handle):
-        await until(lambda: not states(d), "the second attempt succeeds")
+    async with d.aio.queue("jobs/", backoff=lambda attempts: 0).worker(handle, grace=0):
+        await until(lambda: "attempt" in d, "the third attempt runs")
+    assert cancelled.is_set() and states(d) == [("waiting", 2)]
 
 
 # -- signals -----------------------------------------------------------------------------------------------------------
