@@ -199,7 +199,7 @@ def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkey
 def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error says how many keys are written, and the exit status is 4, not 130."""
 
-    def batches(checked: Checked, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+    def batches(checked: Checked, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         if not numbered:
             yield next(all_batches(checked))
             raise KeyboardInterrupt

@@ -28,6 +28,7 @@ from replidict.server.effect_feed import TRANSACT_LOCKS_MAX
 from replidict.server.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
+from tests.support.command import run
 from tests.support.internals import copy_of, runner_of
 from tests.support.token_holder import Generator, Holder
 from tests.support.wire import SECRET
@@ -203,6 +204,20 @@ def test_calls_that_need_not_be_atomic_are_split(node, keys):
         assert d.revision == 2
         d.set_many(dict.fromkeys(keys, 2), ttl=3600)
         assert d.delete_many(keys) == len(keys)
+
+
+def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
+    """Both send fewer of them at a time."""
+    token, content = node.create_token("all", write=""), {(n, bytes(4000)): n for n in range(3)}
+    node.update(content)
+    past, file = Archive(tmp_path / "node").at(), tmp_path / "export"
+    file.write_text(run(node, "export", REPLIDICT_TOKEN=token).stdout)
+    node.clear()
+    with connect(node, token, copy=False) as d:
+        assert d.revert(past).added == 3
+    node.clear()
+    assert run(node, "import", str(file), REPLIDICT_TOKEN=token).exit_code == 0
+    assert dict(node) == content
 
 
 def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
