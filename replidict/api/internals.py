@@ -9,13 +9,14 @@ from typing import Any
 
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
-from replidict.copy.queries import Jobs
+from replidict.copy.queries import Jobs, Pairs, pack_text
 from replidict.copy.statistics import Recent
 from replidict.copy.waiting import acting_for as acting_for
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
 from replidict.operations.value_codec import Typing, ValueCodec
 from replidict.options import Options
+from replidict.schedules.records import decode_record, described, records_of
 from replidict.server.node_runner import NodeRunner
 
 
@@ -110,3 +111,12 @@ def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds
     keyspace = core_of(d).keyspace
     rows = keyspace.ask(Jobs(keyspace.full_prefix(prefix), "failed", 0, limit, values=False), seconds).rows
     return [row.job for row in rows if row.job is not None]
+
+
+def schedules_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: float) -> list[dict[str, str | None]]:
+    """Describe the first schedules of a queue, sorted by name."""
+    core = core_of(d)
+    under = records_of(core.keyspace.full_prefix(prefix))
+    rows = core.keyspace.ask(Pairs(pack_text(under), limit=limit), seconds).rows
+    found = {core.keyspace.whole.decode(row.key): decode_record(row.value, core.codec.codec) for row in rows}
+    return [described(key.removeprefix(under), record) for key in sorted(found) if (record := found[key]) is not None]

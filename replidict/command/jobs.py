@@ -15,6 +15,7 @@ from replidict.machine.codec import decode
 from replidict.machine.queues import DIGITS, JobState
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
+from replidict.schedules.records import decode_record, described, records_of
 
 PREFIX_MAX = 1000
 SHOWN = 10
@@ -37,7 +38,8 @@ def jobs(
 ) -> None:
     """List, retry or cancel the jobs of a queue.
 
-    PREFIX is the prefix of the queue, such as mail/. If there is no job to retry or cancel, the exit status is 1.
+    PREFIX is the prefix of the queue, such as mail/. The list ends with the queue's schedules. If there is no job to
+    retry or cancel, the exit status is 1.
     """
     if not 0 < len(prefix) <= PREFIX_MAX:
         raise click.UsageError(f"PREFIX must have 1 to {PREFIX_MAX} characters")
@@ -69,16 +71,31 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
         for part in parts
         for entry in part.entries
     ]
-    if not found:
+    schedules = _schedules(client, prefix) if state is None else []
+    if not found and not schedules:
         _hint_at_queues(client, prefix)
     if as_json:
-        print_json({"jobs": [_for_scripts(*each) for each in found]})
+        listed = {"jobs": [_for_scripts(*each) for each in found]}
+        print_json(listed | {"schedules": schedules} if state is None else listed)
         return
     rows = [
         (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
         for number, value, job in found
     ]
     print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
+    if schedules:
+        click.echo()
+        print_table(["schedule", "when", "last", "next"], [[*map(_text, each.values())] for each in schedules])
+
+
+def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
+    under = records_of(prefix)
+    return [
+        described(decode(entry.key).removeprefix(under), record)
+        for part in client.stream(msg.ListEntriesRequest, under, None, msg.PAGE_MAX, False)
+        for entry in part.entries
+        if (record := decode_record(entry.value or b"")) is not None
+    ]
 
 
 def _hint_at_queues(client: Client, prefix: str) -> None:

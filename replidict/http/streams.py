@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch, limit_to
-from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node
+from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node, schedules_of
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
@@ -224,6 +224,9 @@ MAX_LOCKS = 200
 MAX_QUEUES, MAX_FAILED, MAX_FAILED_PER_QUEUE = 200, 50, 10
 """The maximum number of queues that the page lists, and of failed jobs: in total, and of one queue."""
 
+MAX_SCHEDULES, MAX_SCHEDULES_PER_QUEUE = 200, 50
+"""The maximum number of schedules that the page lists: in total, and of one queue."""
+
 
 class _Page(NamedTuple):
     """The data of the status page at one moment, before it is limited to what a caller may see."""
@@ -233,6 +236,7 @@ class _Page(NamedTuple):
     locks: tuple[LockInfo, ...]
     queues: dict[str, JobCounts]
     failed_jobs: list[dict[str, Any]]
+    schedules: list[dict[str, Any]]
     for_everybody: dict[str, object]
 
     def event_for(self, caller: Caller) -> str:
@@ -247,6 +251,7 @@ class _Page(NamedTuple):
             "queue_count": len(queues),
             "failed_jobs": [job for job in self.failed_jobs if job["prefix"] in queues],
             "failed_job_count": sum(counts.failed for counts in queues.values()),
+            "schedules": [schedule for schedule in self.schedules if schedule["prefix"] in queues],
         }
         return f"data: {to_json(shown)}\n\n"
 
@@ -333,7 +338,8 @@ class Live:
             "recent": dataclasses.asdict(recent_of(self._dict)),
             "disk_bytes": disk_bytes_of(self._dict),
         }
-        return _Page(self._dict.status(), self._members, locks, *self._describe_queues(), for_everybody)
+        status, (queues, failed) = self._dict.status(), self._describe_queues()
+        return _Page(status, self._members, locks, queues, failed, self._describe_schedules(queues), for_everybody)
 
     def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:
         """Return the counts of the queues, and the oldest failed jobs. The values of the jobs are left out."""
@@ -348,6 +354,15 @@ class Live:
                         for job in failed_jobs_of(self._dict, prefix, limit, READ_WITHIN)
                     ]
         return queues, failed
+
+    def _describe_schedules(self, queues: dict[str, JobCounts]) -> list[dict[str, Any]]:
+        found: list[dict[str, Any]] = []
+        with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
+            for prefix in islice(queues, MAX_QUEUES):
+                if limit := min(MAX_SCHEDULES_PER_QUEUE, MAX_SCHEDULES - len(found)):
+                    schedules = schedules_of(self._dict, prefix, limit, READ_WITHIN)
+                    found += [{"prefix": prefix, **schedule} for schedule in schedules]
+        return found
 
 
 # -- static files -----------------------------------------------------------------------------------------------------

@@ -40,6 +40,9 @@ NAP = 1.0
 READ_EVERY = 10.0
 """How often the record is read while nothing is due, in seconds."""
 
+TRIES = 3
+"""How often `open` tries to write a record that other processes keep changing."""
+
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
 """The backoff after an error, in seconds. It doubles with each error, but ends at the next due time."""
 
@@ -116,11 +119,10 @@ class ScheduleLoop:
             self._copy.check_access(Touch("entries", self._prefix))
             yield from adopting(waiter, self._prefix, True, self._seconds)
             yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
-            look = yield from self._read(waiter, may_put=False)
-            if look.changes_record and not (yield from self._write(waiter, look)):
+            for _ in range(TRIES):
                 look = yield from self._read(waiter, may_put=False)
-                if look.changes_record:
-                    yield from self._write(waiter, look)
+                if not look.changes_record or (yield from self._write(waiter, look)):
+                    return
         except (NotCommitted, OutcomeUnknown, ReadTimeout) as error:
             if isinstance(error, AccessDenied) or self._copy.failure is not None:
                 raise

@@ -41,6 +41,22 @@ def test_jobs_are_listed_retried_and_cancelled(node):
     assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
 
 
+def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
+    """A schedule's record is not a job, here or after an import. Its name can't control the terminal."""
+    name, jobs = "two\nlines\x1b[31m", node.queue("q/")
+    jobs.schedule(name, "job", every=9_000_000_000).close()
+    node["q/.schedules/not a record"] = "text"
+    expected = [{"name": name, "when": "every 9000000000 s", "last": None, "next": "2255-03-14T16:00:00+00:00"}]
+    lines = out(node, "jobs", "q/").splitlines()
+    assert lines[-2].split() == ["SCHEDULE", "WHEN", "LAST", "NEXT"] and lines[-1].endswith(expected[0]["next"])
+    assert all(line.isprintable() for line in lines)
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        out(other, "import", "-", given=run(node, "export").stdout_bytes)
+        for each in (node, other):
+            listed = json.loads(out(each, "jobs", "q/", "--json"))
+            assert (len(listed["jobs"]), listed["schedules"]) == (3, expected)
+
+
 def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     """Only a running job changes: it waits again. Importing twice is the same as importing once."""
     jobs = node.queue("q/")

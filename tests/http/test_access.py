@@ -101,6 +101,9 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
     monkeypatch.setattr(streams, "EVERY", 0.05)
     monkeypatch.setattr(streams, "CHECK_SECONDS", 0.05)
     d, token = both
+    for prefix, name in {"app/jobs/": "nightly", "other/jobs/": HIDDEN}.items():
+        d.queue(prefix).schedule(name, "job", every=9_000_000_000).close()
+    d["app/jobs/.schedules/not a record"] = {"when": 1}
     with serving(d, token=OWN) as (port, _), ExitStack() as stack:
         watch, idle, live, own = (
             stack.enter_context(EventSource(port, query, path=path, token=shown))
@@ -114,10 +117,11 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         d._core.run(lambda waiter: waiter.write(Prepared(cmd.Put(encode_key("other/key"), b"\xc1"), 1), 60))
         d.update({"other/number": 3, "flags/beta": False})
         assert [event["key"] for event in watch.message()["events"]] == ["flags/beta"]
-        while not (page := live.message())["locks"] or not page["queues"]:
+        while not (page := live.message())["locks"] or not page["schedules"]:
             pass
         assert HIDDEN not in json.dumps(page) and not page["status"]["digest"]
         assert (page["queue_count"], page["failed_job_count"], len(page["locks"])) == (1, 0, 1)
+        assert [(each["prefix"], each["name"]) for each in page["schedules"]] == [("app/jobs/", "nightly")]
         while not own.message()["failed_jobs"]:
             pass
         d.revoke_token("app")

@@ -351,15 +351,18 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
         assert all("ERR_" in each for each in browser.complaints()), "only lost connections are logged"
 
 
-def test_queues_and_failed_jobs_are_shown_as_text(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
-    """The page shows the counts of each queue and the errors of failed jobs, without treating them as HTML."""
+def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
+    """The page shows the counts of each queue, its schedules and the errors of failed jobs, all as plain text."""
     jobs, error = d.queue("<i>mail</i>/"), "<img src=x onerror=alert(1)> " + "long" * 100
     jobs.put("bad"), jobs.put("later", delay=3600)
     jobs.get().fail(error)
+    jobs.schedule("<i>rare</i>", "job", every=9_000_000_000).close()
     with tab(chromium) as browser:
         chromium.get(f"http://127.0.0.1:{port}/")
         browser.shows("#failed tbody tr", error)
         assert browser.texts("#queues tbody tr")[0].split() == ["<i>mail</i>/", "0", "1", "0", "1"]
-        assert not browser.texts("#failed img, #queues i") and browser.fits(360)
+        browser.shows("#schedules tbody tr", "<i>rare</i>")
+        assert "2255" in browser.texts("#schedules tbody tr")[0]
+        assert not browser.texts("#failed img, #queues i, #schedules i") and browser.fits(360)
         jobs.retry(1)
         wait_until(lambda: not browser.texts("#failed tbody tr"), "no job has failed", 30)

@@ -7,6 +7,7 @@ import {Node, Unauthorized} from "./stream.js";
 import {bytes, count, duration, latency, plural, rate} from "./words.js";
 
 const LATE = 3; // seconds without contact after which a member is highlighted
+const OVERDUE = 60; // seconds after its next time at which a schedule is highlighted
 const SHORTEST = 30; // the fewest intervals in a chart, even if the node was just started
 const listed = new Intl.ListFormat("en");
 
@@ -27,6 +28,7 @@ function render(live) {
   charts(live);
   locks(live);
   queues(live);
+  schedules(live);
   failedJobs(live);
   processes(status);
   elections(live.recent.elections);
@@ -210,6 +212,16 @@ function queues({queues: shown, queue_count: total}) {
   fillTable(byId("queues"), rows);
   show(byId("queues-card"), rows.length > 0);
   setText(byId("queues-count"), total > rows.length ? `the first ${rows.length} of ${count(total)}` : "");
+}
+
+function schedules({schedules: shown, now}) {
+  const time = (text) => (text === null ? "–" : new Date(text).toLocaleString());
+  const rows = shown.map(({prefix, name, when, last, next}) => {
+    const isOverdue = now - Date.parse(next) / 1000 > OVERDUE;
+    return [prefix, name, when, time(last), isOverdue ? [`${time(next)}, overdue`, "late"] : time(next)];
+  });
+  fillTable(byId("schedules"), rows);
+  show(byId("schedules-card"), rows.length > 0);
 }
 
 function failedJobs({failed_jobs: shown, failed_job_count: total}) {

@@ -1,0 +1,208 @@
+"""`Queue.schedule` on a real dict, with a wall clock that the test sets."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+
+import pytest
+
+from replidict import ClosedError, DictFull, EncodingError, NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
+from replidict.schedules import loop
+from replidict.testing import Cluster, fail_next
+from tests.support.clusters import QUICK, wait_until
+from tests.support.schedules import MINUTE, START, jobs_in, minute_of
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """The wall clock, which shows `clock.minute` minutes after `START`."""
+    clock = SimpleNamespace(minute=0)
+    monkeypatch.setattr(loop, "wall_clock", lambda: START + clock.minute * MINUTE)
+    monkeypatch.setattr(loop, "NAP", 0.005)
+    monkeypatch.setattr(loop, "LONGEST_PAUSE", 0.02)
+    return clock
+
+
+def tick(d, value=minute_of):
+    return d.queue("q/").schedule("tick", value, every=60)
+
+
+def wait_for_jobs(d, *expected):
+    wait_until(lambda: len(jobs_in(d)) >= len(expected), f"the jobs are {expected}")
+    assert jobs_in(d) == list(expected)
+
+
+def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
+    """Two open schedules put a time once. A later one makes up for the latest missed time, unless it was removed."""
+    d, jobs = any_dict, any_dict.queue("q/")
+    with tick(d) as schedule, tick(d):
+        assert (schedule.next_run, list(d), len(jobs)) == (START + MINUTE, ["q/.schedules/tick"], 0)
+        clock.minute = 1
+        wait_for_jobs(d, 1)
+    assert schedule.next_run is None
+    clock.minute = 5
+    with tick(d):
+        wait_for_jobs(d, 1, 5)
+    assert jobs.unschedule("tick") and not jobs.unschedule("tick")
+    clock.minute = 8
+    with tick(d):
+        clock.minute = 9
+        wait_for_jobs(d, 1, 5, 9)
+    jobs.destroy()
+    assert list(d) == []
+
+
+def test_with_asyncio(any_dict, clock):
+    """The value's function may be a coroutine function, which `close` cancels."""
+    waiting = asyncio.Event()
+
+    async def value(due):
+        if minute_of(due) == 2:
+            waiting.set()
+            await asyncio.Event().wait()
+        return minute_of(due)
+
+    async def main():
+        jobs = any_dict.aio.queue("q/")
+        async with jobs.schedule("tick", value, every=60) as schedule:
+            clock.minute = 1
+            async with jobs.get() as job:
+                assert job.value == 1
+            clock.minute = 2
+            await waiting.wait()
+        assert schedule.next_run is None and await jobs.unschedule("tick")
+
+    asyncio.run(main())
+    assert list(any_dict) == []
+
+
+@dataclass
+class Mail:
+    due: str
+
+
+def test_a_typed_queue_in_a_sub_dict(d, clock):
+    """The function gets the due time in the schedule's zone. The record is not a job, and need not fit the type."""
+    jobs = d.sub("app/").queue("q/", type=Mail, exact=True)
+    with jobs.schedule("digest", lambda due: Mail(str(due)), cron="0 3 * * *", timezone="Europe/Berlin") as schedule:
+        assert str(schedule.next_run) == "2027-01-01 03:00:00+01:00"
+        clock.minute = 120
+        with jobs.get() as job:
+            assert job.value == Mail("2027-01-01 03:00:00+01:00")
+    assert (jobs.scan(), len(jobs), list(d)) == ([], 0, ["app/q/.schedules/digest"])
+
+
+@pytest.mark.parametrize(
+    "codec",
+    [
+        SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads),
+        SimpleNamespace(encode=str.encode, decode=bytes.decode),
+    ],
+    ids=["JSON", "only text"],
+)
+def test_the_programs_codec_can_read_the_record(tmp_path, clock, codec):
+    """So the program can still read all values of its dict."""
+    with ReplicatedDict(tmp_path, codec=codec, options=QUICK, timeout=60) as d:
+        tick(d, "job").close()
+        clock.minute = 1
+        with tick(d, "job"):
+            wait_for_jobs(d, "job")
+        assert len(dict(d)) == 2
+
+
+def test_bad_arguments_are_refused_at_once(d):
+    """Nothing is written."""
+    d.stream("s/").append(1)
+    for error, call in [
+        (ValueError, lambda: d.queue("q/").schedule("", 1, every=1)),
+        (ValueError, lambda: d.queue("q/").schedule("0000000000000001", 1, every=1)),
+        (ValueError, lambda: d.queue("q/").schedule("tick", 1, cron="nightly")),
+        (EncodingError, lambda: tick(d, object())),
+        (TypeError, lambda: tick(d, lambda: 1)),
+        (TypeError, lambda: tick(d, asyncio.sleep)),
+        (ReplidictError, lambda: d.queue("s/").schedule("tick", 1, every=1)),
+    ]:
+        with pytest.raises(error):
+            call()
+    assert len(d) == 1
+
+
+def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
+    """The same goes for a value that can't be stored."""
+    results = iter([lambda: 1 / 0, object, lambda: "job"])
+    with tick(d, lambda due: next(results)()):
+        clock.minute = 1
+        wait_for_jobs(d, "job")
+    assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [ZeroDivisionError, EncodingError]
+
+
+def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
+    """An unknown outcome may hide a job that was put, or one that was not."""
+    with tick(d):
+        for minute, (error, applied) in enumerate(
+            [(NotCommitted, False), (OutcomeUnknown, False), (OutcomeUnknown, True)], 1
+        ):
+            fail_next(d, error, applied=applied)
+            clock.minute = minute
+            wait_for_jobs(d, *range(1, minute + 1))
+        clock.minute = 4
+        wait_for_jobs(d, 1, 2, 3, 4)
+    assert "the schedule 'tick' of 'q/' can't write now" in caplog.text
+
+
+def test_an_outage_puts_one_job_for_the_latest_time(clock):
+    """A schedule can even be opened during the outage."""
+    with Cluster(timeout=0.3) as cluster:
+        cluster.partition([0], [1, 2])
+        with tick(cluster[0]):
+            clock.minute = 3
+            cluster.heal()
+            wait_for_jobs(cluster[0], 3)
+
+
+def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):
+    """The job is put as soon as there is room."""
+    with ReplicatedDict(tmp_path, options=replace(QUICK, max_dict_bytes=2**20), timeout=60) as d:
+        with tick(d, value := "x" * 100_000):
+            with pytest.raises(DictFull):
+                for number in range(100):
+                    d[f"ballast/{number}"] = value
+            clock.minute = 1
+            wait_until(lambda: "can't write now" in caplog.text, "the refusal is logged")
+            d.sub("ballast/").clear()
+            wait_for_jobs(d, value)
+
+
+def test_a_schedule_outlasts_clear_and_ends_with_its_dict(d, clock):
+    """Its thread ends, too."""
+    schedule = tick(d)
+    d.clear()
+    clock.minute = 1
+    wait_for_jobs(d, 1)
+    d.close()
+    assert schedule.next_run is None
+    wait_until(lambda: all(each.name != "schedule tick" for each in threading.enumerate()), "the thread has ended")
+    with pytest.raises(ClosedError):
+        tick(d)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_inherit_a_schedule(d, clock):
+    """Closing it there does not affect the parent."""
+    with tick(d) as schedule:
+        if (child := os.fork()) == 0:
+            status = 1
+            try:
+                status = int(schedule.next_run is not None)
+                schedule.close()
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+        clock.minute = 1
+        wait_for_jobs(d, 1)

@@ -1,0 +1,45 @@
+"""Three real processes share a schedule, and are killed. For a longer run, set `REPLIDICT_SCHEDULE_KILLS=100`."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+
+import pytest
+
+from tests.support.clusters import wait_until
+from tests.support.processes import processes, start_all
+
+pytestmark = pytest.mark.slow
+
+KILLS = int(os.environ.get("REPLIDICT_SCHEDULE_KILLS", "2"))
+MODULE = "tests.support.schedules"
+
+
+def test_kills_put_no_time_twice_and_lose_none(tmp_path):
+    """Each kill comes just as a job is due, and hits the leader and a follower in turn."""
+    (clock := tmp_path / "clock").touch()
+    minute = 0
+
+    def advance():
+        nonlocal minute
+        os.truncate(clock, minute := minute + 1)
+
+    def wait_for_job(node):
+        wait_until(lambda: minute in (node.call("run", MODULE, "jobs_in").value or ()), f"job {minute} is put")
+
+    with processes(tmp_path, on_open=[(MODULE, "follow_file", str(clock))]) as nodes:
+        for kill in range(KILLS):
+            advance()
+            wait_for_job(nodes[0])
+            nodes.sort(key=lambda node: node.status()["is_leader"], reverse=kill % 2 == 0)
+            advance()
+            time.sleep(random.uniform(0, 0.03))
+            nodes[0].kill()
+            wait_for_job(nodes[1])
+            start_all(nodes)
+        advance()
+        for node in nodes:
+            wait_for_job(node)
+            assert node.do("run", MODULE, "jobs_in") == list(range(1, minute + 1))

@@ -1,0 +1,28 @@
+"""A wall clock for schedules that a test sets, also for other processes."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from replidict.schedules import loop
+from tests.support.clusters import Dict
+
+START = datetime(2027, 1, 1, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
+
+
+def minute_of(due: datetime) -> int:
+    """Return the number of minutes since `START`."""
+    return (due - START) // MINUTE
+
+
+def follow_file(d: Dict, path: str) -> None:
+    """Put a job every minute, in a process whose wall clock advances by a minute for each byte in a file."""
+    loop.NAP, loop.wall_clock = 0.02, lambda: START + Path(path).stat().st_size * MINUTE
+    d.queue("q/").schedule("tick", minute_of, every=MINUTE)
+
+
+def jobs_in(d: Dict) -> list[int]:
+    """Return the values of the jobs that `follow_file` has put, according to this node's copy."""
+    return [job.value for job in d.queue("q/").scan()]
