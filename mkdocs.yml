@@ -45,6 +45,7 @@ nav:
       - types.md
       - watching.md
       - queues.md
+      - schedules.md
       - coordination.md
       - asyncio.md
       - Several processes: processes.md

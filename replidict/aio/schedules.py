@@ -49,7 +49,10 @@ class Schedule(BaseSchedule):
                 try:
                     value = self._make(due)
                     data = self._encode(await value if isawaitable(value) else value)
-                except Exception as error:  # noqa: BLE001 -- it is logged
+                except (Exception, asyncio.CancelledError) as error:
+                    # If the task is not being cancelled, only something that the function awaits was.
+                    if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+                        raise
                     loop.note_no_value(due, error)
                 else:
                     await driver.run(loop.put, data)

@@ -98,7 +98,7 @@ class Schedule(BaseSchedule):
                     value = self._make(due)
                     check_has_run(value, "schedule", USE_AIO)
                     data = self._encode(value)
-                except Exception as error:  # noqa: BLE001 -- it is logged
+                except BaseException as error:  # noqa: BLE001 -- even `SystemExit` must not end the schedule unnoticed
                     loop.note_no_value(due, error)
                 else:
                     waiter.run(loop.put(waiter, data))

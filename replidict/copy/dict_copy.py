@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection
@@ -98,6 +99,9 @@ class DictCopy(ABC):
 
     clock: Callable[[], float]
     """The clock that callers use for their timeouts, in seconds."""
+
+    wall_clock: Callable[[], float] = staticmethod(lambda: time.time())
+    """Returns the Unix time, for schedules. A simulated node has its own."""
 
     prefixes: tuple[str, ...] | None = None
     """The prefixes of the keys that this copy has, or None if it has the whole state. "" includes the keys that are not

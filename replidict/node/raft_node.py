@@ -116,6 +116,7 @@ class RaftNode(DictCopy, EngineListener):
         self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
         self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)
         super().__init__(machine, self.engine, self.feature_level, options, wake)
+        self.wall_clock = arguments.get("wall_clock", self.wall_clock)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
         self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, memory)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second

@@ -43,11 +43,10 @@ class DueTimes:
                 # During the hour that is repeated in autumn, cronsim may begin with a time of the hour before.
                 if (due := each.astimezone(UTC)) > time:
                     return due
-        except (CronSimError, TypeError, AssertionError) as error:  # it has no error of its own for "L,1/2" or "1#2/2"
-            why = str(error).lower() if isinstance(error, CronSimError) else "bad step"
+        except CronSimError as error:
             raise ValueError(
-                f"cron={brief(self._cron)}: {why}. The fields are minute, hour, day of the month, month and day of the "
-                "week, as in '0 3 * * *'"
+                f"cron={brief(self._cron)}: {str(error).lower()}. The fields are minute, hour, day of the month, month "
+                "and day of the week, as in '0 3 * * *'"
             ) from None
         raise ValueError(f"cron={brief(self._cron)}: no date matches this expression")
 

@@ -19,7 +19,7 @@ from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.queries import CountJobs, Find, Pairs, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import AccessDenied, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, brief
+from replidict.errors import AccessDenied, ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import Codec
@@ -45,11 +45,6 @@ TRIES = 3
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
 """The backoff after an error, in seconds. It doubles with each error, but ends at the next due time."""
-
-
-def wall_clock() -> datetime:
-    """Return the time by this process's wall clock."""
-    return datetime.now(UTC)
 
 
 def record_key(prefix: str, name: str, options: Options) -> bytes:
@@ -90,12 +85,12 @@ class ScheduleLoop:
         self._copy, self._codec, self._seconds, self._prefix, self._times = copy, codec, seconds, prefix, times
         self._key = record_key(prefix, name, options)
         self.label = f"the schedule {name!r} of {prefix!r}"
-        now = wall_clock()
+        now = self._now()
         self._next = times.after(now)
         self._planner = Planner(times, now)
         self._look: _Look | None = None
         self._pause = 0.0
-        self._trouble: type[BaseException] | None = None  # the kind of the last error, until a write succeeds
+        self._trouble: type[BaseException] | None = None  # the kind of the last error, until things work again
         self._is_ahead = False
         self.stopping = False
         """Set this, and end the current wait, to make `until_due` return None."""
@@ -105,11 +100,14 @@ class ScheduleLoop:
         """The next due time in the schedule's zone, or None if the schedule has ended."""
         if self._has_ended:
             return None
-        return max(self._next, self._times.after(wall_clock())).astimezone(self._times.zone)
+        return max(self._next, self._times.after(self._now())).astimezone(self._times.zone)
 
     @property
     def _has_ended(self) -> bool:
         return self.stopping or self._copy.failure is not None
+
+    def _now(self) -> datetime:
+        return datetime.fromtimestamp(self._copy.wall_clock(), UTC)
 
     def open(self, waiter: Waiter) -> Steps[None]:
         """Create the queue, and write the record if the schedule is new or has changed. If the cluster can't be
@@ -132,7 +130,7 @@ class ScheduleLoop:
         """Wait until a job must be put, and return its due time in the schedule's zone. Returns None if the schedule
         has ended."""
         if self._pause:
-            yield from self._sleep(self._pause, self._times.after(wall_clock()))
+            yield from self._sleep(self._pause, self._times.after(self._now()))
         while not self._has_ended:
             try:
                 look = yield from self._read(waiter)
@@ -143,7 +141,7 @@ class ScheduleLoop:
                 if look.changes_record:
                     yield from self._write(waiter, look)
                 else:
-                    self._pause = 0.0
+                    self._pause, self._trouble = 0.0, None
                     yield from self._sleep(READ_EVERY, look.plan.next)
             except (
                 ReplidictError,
@@ -151,9 +149,10 @@ class ScheduleLoop:
                 ValueError,
             ) as error:  # the record may have times without a successor
                 self._note_trouble(error)
-                yield from self._sleep(self._pause, self._times.after(wall_clock()))
+                yield from self._sleep(self._pause, self._times.after(self._now()))
         if not self.stopping:
-            logger.info("%s has ended: %s", self.label, self._copy.failure)
+            level = logging.INFO if type(self._copy.failure) is ClosedError else logging.WARNING
+            logger.log(level, "%s has ended: %s", self.label, self._copy.failure)
         return None
 
     def put(self, waiter: Waiter, value: bytes) -> Steps[None]:
@@ -183,14 +182,14 @@ class ScheduleLoop:
         """Sleep for `seconds`, or until the wall clock shows `until`, whichever comes first."""
         deadline = self._copy.clock() + seconds
         while not self._has_ended:
-            left = min(deadline - self._copy.clock(), (until - wall_clock()).total_seconds())
+            left = min(deadline - self._copy.clock(), (until - self._now()).total_seconds())
             if left <= 0:
                 return
             yield min(left, NAP)
 
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Look]:
         row = next(iter((yield from asking(waiter, Find([self._key]), self._seconds, linearizable)).rows), None)
-        stored, now = None if row is None else decode_record(row.value, self._codec), wall_clock()
+        stored, now = None if row is None else decode_record(row.value, self._codec), self._now()
         plan = self._planner.plan(stored, now, may_put=may_put)
         self._next = plan.next
         was_ahead, self._is_ahead = self._is_ahead, is_ahead(plan.record, now)

@@ -79,14 +79,14 @@ class Planner:
         following = times.after(due or done)
         if period is not None and last is not None and following >= period[1]:
             following = times.after(last)
-        if record is None or self._describes(record, now, due or done):
+        if record is None or self._describes(record, now, done, due):
             return Plan(ScheduleRecord(times.text, self._since, following, last, skipped), due, following)
         return Plan(replace(record, last=last, skipped=skipped), due, following)
 
-    def _describes(self, record: ScheduleRecord, now: datetime, done: datetime) -> bool:
+    def _describes(self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None) -> bool:
         """Whether this process should write its definition and its next time into the record (rule 3)."""
         if record.when == self._times.text:
-            return record.next <= done or record.since > now + SKEW
+            return due is not None or record.next <= done or record.since > now + SKEW
         return not self._is_announced or record.next < now - ABANDONED
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import sys
 import threading
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
@@ -12,17 +13,19 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import ClosedError, DictFull, EncodingError, NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
+from replidict.copy.dict_copy import DictCopy
 from replidict.schedules import loop
-from replidict.testing import Cluster, fail_next
-from tests.support.clusters import QUICK, wait_until
+from replidict.testing import Cluster, fail_next, simulate
+from tests.support.clusters import QUICK, cluster, wait_until
 from tests.support.schedules import MINUTE, START, jobs_in, minute_of
+from tests.support.wire import SECRET
 
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
     """The wall clock, which shows `clock.minute` minutes after `START`."""
     clock = SimpleNamespace(minute=0)
-    monkeypatch.setattr(loop, "wall_clock", lambda: START + clock.minute * MINUTE)
+    monkeypatch.setattr(DictCopy, "wall_clock", staticmethod(lambda: START.timestamp() + 60 * clock.minute))
     monkeypatch.setattr(loop, "NAP", 0.005)
     monkeypatch.setattr(loop, "LONGEST_PAUSE", 0.02)
     return clock
@@ -58,10 +61,12 @@ def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
 
 
 def test_with_asyncio(any_dict, clock):
-    """The value's function may be a coroutine function, which `close` cancels."""
-    waiting = asyncio.Event()
+    """The value's function may be a coroutine function, which `close` cancels. Another cancellation is an error."""
+    waiting, errors = asyncio.Event(), [asyncio.CancelledError]
 
     async def value(due):
+        if errors:
+            raise errors.pop()
         if minute_of(due) == 2:
             waiting.set()
             await asyncio.Event().wait()
@@ -133,12 +138,12 @@ def test_bad_arguments_are_refused_at_once(d):
 
 
 def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
-    """The same goes for a value that can't be stored."""
-    results = iter([lambda: 1 / 0, object, lambda: "job"])
+    """Not even `SystemExit` ends the schedule. The same goes for a value that can't be stored."""
+    results = iter([sys.exit, object, lambda: "job"])
     with tick(d, lambda due: next(results)()):
         clock.minute = 1
         wait_for_jobs(d, "job")
-    assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [ZeroDivisionError, EncodingError]
+    assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [SystemExit, EncodingError]
 
 
 def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
@@ -157,25 +162,55 @@ def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
 
 def test_an_outage_puts_one_job_for_the_latest_time(clock):
     """A schedule can even be opened during the outage."""
-    with Cluster(timeout=0.3) as cluster:
-        cluster.partition([0], [1, 2])
-        with tick(cluster[0]):
+    with Cluster(timeout=0.3) as nodes:
+        nodes.partition([0], [1, 2])
+        with tick(nodes[0]):
             clock.minute = 3
-            cluster.heal()
-            wait_for_jobs(cluster[0], 3)
+            nodes.heal()
+            wait_for_jobs(nodes[0], 3)
 
 
 def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):
     """The job is put as soon as there is room."""
-    with ReplicatedDict(tmp_path, options=replace(QUICK, max_dict_bytes=2**20), timeout=60) as d:
-        with tick(d, value := "x" * 100_000):
-            with pytest.raises(DictFull):
-                for number in range(100):
-                    d[f"ballast/{number}"] = value
+    value, options = "x" * 100_000, replace(QUICK, max_dict_bytes=2**20)
+    with ReplicatedDict(tmp_path, options=options, timeout=60) as d, tick(d, value):
+        with pytest.raises(DictFull):
+            for number in range(100):
+                d[f"ballast/{number}"] = value
+        clock.minute = 1
+        wait_until(lambda: "can't write now" in caplog.text, "the refusal is logged")
+        d.sub("ballast/").clear()
+        wait_for_jobs(d, value)
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_a_token_for_the_queue_is_enough(tmp_path, clock, copy):
+    """The schedule ends when the token is revoked."""
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
+        token = node.create_token("app", write="q/")
+        with (
+            ReplicatedDict.connect(node.status().address, token=token, copy=copy, timeout=60) as d,
+            tick(d) as schedule,
+        ):
             clock.minute = 1
-            wait_until(lambda: "can't write now" in caplog.text, "the refusal is logged")
-            d.sub("ballast/").clear()
-            wait_for_jobs(d, value)
+            wait_for_jobs(d, 1)
+            node.revoke_token("app")
+            wait_until(lambda: schedule.next_run is None, "the schedule has ended")
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("seed", range(2))
+def test_in_a_simulation_with_faults(seed):
+    """The schedule follows simulated time."""
+
+    async def program(a, node, random):
+        async with a.queue("q/").schedule("tick", lambda due: due.timestamp(), every=2):
+            await asyncio.sleep(30)
+
+    def check(dicts):
+        assert len(jobs := jobs_in(dicts[0])) > 3 and jobs == sorted(set(jobs))
+
+    simulate(program, seed=seed, seconds=20, check=check)
 
 
 def test_a_schedule_outlasts_clear_and_ends_with_its_dict(d, clock):

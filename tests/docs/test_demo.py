@@ -25,11 +25,10 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 DONE = {
     "chat": "300 lines, heard on three nodes in the same order: True",
-    "cron": "machine [012] has stopped",
+    "cron": "all machines have stopped",
     "fenced_worker": "nothing is moved: the lock 'accounts' is not \\(or no longer\\) held with the token 1: .*",
     "services": "one is draining: +10.0.0.2:25 draining",
     "job_queue": r"40 jobs, 40 done, by worker: .*",
-    "schedule": r"(\d+) runs were due, \1 done, by node: .*",
     "settings": "in maintenance: False",
     "transfer": r"\d+ transfers were made, \d+ refused, and the sum is 100\.00",
     "unique_ids": "7500 numbers on 3 nodes, 7500 of them different",

@@ -57,7 +57,6 @@ def test_an_interval_counts_from_the_epoch():
         (("* * * * *", 1), "not both"),
         (("61 * * * *", None), "bad minute"),
         (("@daily", None), "wrong number of fields"),
-        (("0 0 * * 1#2/2", None), "bad step"),
         (("0 0 */40 2 1#5", None), "no date matches"),
         ((None, 0), "every=0"),
         ((None, "1"), "every='1'"),

@@ -81,10 +81,10 @@ def test_missed_times_put_one_job_for_the_latest():
 
 def test_clocks_that_differ_put_each_time_once():
     """After an outage, the slow clock does not make up for the times that the fast one has skipped."""
-    world = World()
+    world = World(START + 30 * MINUTE)
     for error in (0, 25, -25):
         world.open(every=3600, error=error * MINUTE)
-    world.run(3 * HOUR)
+    world.run(2.5 * HOUR)
     world.now += 10 * HOUR
     world.running.insert(0, world.running.pop(1))
     world.run(HOUR)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from replidict.schedules import loop
 from tests.support.clusters import Dict
+from tests.support.internals import copy_of
 
 START = datetime(2027, 1, 1, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -19,7 +20,7 @@ def minute_of(due: datetime) -> int:
 
 def follow_file(d: Dict, path: str) -> None:
     """Put a job every minute, in a process whose wall clock advances by a minute for each byte in a file."""
-    loop.NAP, loop.wall_clock = 0.02, lambda: START + Path(path).stat().st_size * MINUTE
+    loop.NAP, copy_of(d).wall_clock = 0.02, lambda: START.timestamp() + 60 * Path(path).stat().st_size
     d.queue("q/").schedule("tick", minute_of, every=MINUTE)
 
 
