@@ -201,7 +201,7 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
     with mock.patch.object(KeyRange, "among", side_effect=AssertionError):
         commit()
     assert [key for key, _ in d.scan()] == sorted(key for key in d if isinstance(key, str))
-    assert machine.key_index.others(None, None) == sorted(machine.items[key].key for key in range(20) if key in d)
+    assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 
 def test_below_its_level_a_scan_depends_on_the_whole_dict(d):
