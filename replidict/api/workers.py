@@ -52,8 +52,8 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
 """How long a slot waits after its request for a job has failed, in seconds. The pause doubles with each failure."""
 
 SIGNAL_POLL = 0.25
-"""How often `work` wakes up, in seconds. Python runs signal handlers in the main thread, but doesn't wake that thread
-for a signal that the system has delivered to another one."""
+"""How often `work` and `stop` wake up, in seconds. Python runs signal handlers in the main thread, but doesn't wake
+that thread for a signal that the system has delivered to another one."""
 
 STOPPED = "its worker was stopped, and has given it back"
 
@@ -303,7 +303,7 @@ class Worker(BaseWorker):
         """Stop taking jobs, and wait up to `grace` seconds for those that are running.
 
         Jobs that are still running then are given back without using up an attempt, and their `job.lost` is set. Their
-        threads run on, but don't keep the program from exiting. Ctrl-C ends the wait early.
+        threads run on, but don't keep the program from exiting. Ctrl-C ends the grace period early.
 
         Thread-safe and idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the
         background.
@@ -313,9 +313,10 @@ class Worker(BaseWorker):
         if running_in.get() is self or in_node_thread() or not self._thread.is_alive():
             return
         try:
-            self._ended.wait()
+            self._await_end()
         except BaseException:  # raised by a signal handler
             self._hurry()
+            self._ended.wait()  # the jobs must be given back before the caller closes the dict
             raise
         await_exit(self._thread)
 
@@ -336,11 +337,13 @@ class Worker(BaseWorker):
     def _work(self) -> None:
         """Run until a signal arrives. Raises the error that has ended the worker, if any."""
         with on_stop_signal(self._interrupt), self:
-            self._start()
-            while not self._ended.wait(SIGNAL_POLL):
-                pass
+            self._start()._await_end()
         if self.error is not None:
             raise self.error
+
+    def _await_end(self) -> None:
+        while not self._ended.wait(SIGNAL_POLL):
+            pass
 
     def _supervise(self) -> None:
         waiter = self._supervisor

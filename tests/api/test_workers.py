@@ -319,10 +319,14 @@ async def test_cancellations_within_a_handler_only_concern_its_job(d):
 # -- signals -----------------------------------------------------------------------------------------------------------
 
 
+POSIX = pytest.mark.skipif(sys.platform == "win32", reason="a signal would kill the process")
+
+
 def handlers():
     return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
 
 
+@POSIX
 def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
     def handle(job):
         threads = {each for each in threading.enumerate() if each.name.startswith("worker jobs/ ")}
@@ -337,6 +341,22 @@ def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
         pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
         jobs.work(handle, concurrency=2, grace=600)
     assert handlers() == before and states(d) == [("waiting", 0)]
+
+
+@POSIX
+def test_ctrl_c_during_stop_gives_the_jobs_back_first(d):
+    begun = threading.Event()
+
+    def handle(job):
+        begun.set()
+        wait_until(lambda: worker._ended._waiting, "`stop` waits")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        job.lost.wait(60)
+
+    with pytest.raises(KeyboardInterrupt), d.queue("jobs/").worker(handle, grace=600) as worker:
+        put(d, 1)
+        assert begun.wait(60)
+    assert states(d) == [("waiting", 0)]
 
 
 @in_a_loop
@@ -374,7 +394,7 @@ d.queue("jobs/", max_attempts=1).work(handle, grace=0.05)
 """
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM")
+@POSIX
 def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
     """The process exits although its handler is still asleep. A child that the handler forks still dies of SIGTERM."""
     with subprocess.Popen([sys.executable, "-c", PROGRAM, tmp_path], stdout=subprocess.PIPE, text=True) as process:
