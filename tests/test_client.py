@@ -156,7 +156,7 @@ def test_stored_as_the_program_would(node: Dict, client: Client) -> None:
     """Keys and values from clients are stored as the program would encode them, however the client did."""
     one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
     client.request(msg.SetRequest, one, text)
-    item = copy_of(node).machine.items[1]
+    item = copy_of(node).machine.find(1)
     assert (item.key, item.value) == (encode_key(1), encode("k"))
 
 

@@ -24,6 +24,7 @@ from replidict.copy.reads import Read
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
+from replidict.machine.equality import canonical_key_of, key_at
 from replidict.machine.outcomes import Item, Refusal
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
@@ -336,14 +337,14 @@ class Client:
         items = self._items_for(call)
         result: Any
         if call.kind == "get":
-            item = items.get(call.key)
+            item = items.get(canonical_key_of(call.key))
             result = None if item is None else _marker(item.value)
             if item is not None:
                 self._seen[call.key] = item.value
         elif call.kind == "len":
             result = len(items)
         else:
-            result = tuple((key, _marker(item.value)) for key, item in items.items())
+            result = tuple((key_at(key, item.key), _marker(item.value)) for key, item in items.items())
         self._cluster.trace.note(self.name, "read", result)
         self._record(call, result)
         self._end(call)

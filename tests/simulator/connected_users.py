@@ -32,7 +32,7 @@ from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from replidict.machine.equality import canonical_key
+from replidict.machine.equality import canonical_key, canonical_key_of
 from replidict.machine.outcomes import Item
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
@@ -57,7 +57,7 @@ class ConnectedClient(Client):
     @override
     def _new_read(self, call: Call, done: Callable[[], object]) -> Read:
         copy = call.machine.node
-        if copy.copies(call.key):
+        if copy.copies(canonical_key_of(call.key)):
             return Read(done)
         return QueryRead(done, Find([encode_key(call.key)]) if call.kind == "get" else Pairs(None), linearizable=True)
 
@@ -150,7 +150,7 @@ class User:
     def _watch(self) -> None:
         """Open a watch, perhaps from an earlier revision, and perhaps close another one."""
         rng, key = self._rng, self._rng.choice(self._keys)
-        of_key = Interest(frozenset([key]), encoded=encode_key(key))
+        of_key = Interest(frozenset([canonical_key_of(key)]), encoded=encode_key(key))
         interest = rng.choice((of_key, of_key, Interest(prefix="b"), Interest(prefix="ttl"), Interest()))
         while len(self._watches) > rng.randrange(4):
             self._watches.pop(rng.randrange(len(self._watches))).close()
@@ -165,7 +165,7 @@ class User:
             self._unpin()
             key, self._pinned = self._rng.choice(self._keys), set()
             self._unpin = self._copy.pin(encode_key(key))
-            self._copy.reads.submit(QueryRead(partial(self._pinned.add, key), NOTHING_BUT_ORDER))
+            self._copy.reads.submit(QueryRead(partial(self._pinned.add, canonical_key_of(key)), NOTHING_BUT_ORDER))
 
     def _extend(self) -> None:
         """Give a copied key the longest ttl, which changes its deadline but not its revision."""
@@ -180,7 +180,8 @@ class User:
             return
         prefix, seen = self._rng.choice((None, "b", "ttl")), self._seen
         if prefix is None:
-            query, interest = Find([*map(encode_key, dict.fromkeys(self._keys))]), Interest(frozenset(self._keys))
+            query = Find([*map(encode_key, dict.fromkeys(self._keys))])
+            interest = Interest(frozenset(map(canonical_key_of, self._keys)))
         else:
             query, interest = Pairs(pack_text(prefix)), Interest(prefix=prefix)
 

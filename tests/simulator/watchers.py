@@ -19,7 +19,7 @@ from functools import partial
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import HistoryLost
-from replidict.machine.equality import canonical_key
+from replidict.machine.equality import canonical_key, canonical_key_of
 from replidict.machine.outcomes import KeyChange
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
@@ -179,7 +179,7 @@ class Watchers:
     def _populate(self, machine: Machine) -> None:
         text = next(key for key in self._keys if isinstance(key, str))
         interests = {
-            "all": Interest(), "key": Interest(key=frozenset((self._rng.choice(self._keys),))),
+            "all": Interest(), "key": Interest(key=frozenset((canonical_key_of(self._rng.choice(self._keys)),))),
             "some": Interest(prefix=self._rng.choice((text, "", "last"))),
         }  # fmt: skip
         for kind, interest in interests.items():
