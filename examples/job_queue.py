@@ -7,38 +7,32 @@ writes nothing.
 from __future__ import annotations
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import islice
 from pathlib import Path
-from queue import Empty
 
 sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/job_queue.py`
 
 from examples.local import Dict, three_nodes
+from replidict import Job
 
 
-def work(d: Dict) -> int:
-    """Do jobs until there are none left. Returns how many this worker has done."""
-    jobs, done = d.queue("jobs/"), 0
-    d.barrier()
-    while len(jobs):  # includes jobs that are in progress
-        try:
-            with jobs.get(timeout=1) as job, d.transaction() as t:
-                t[f"square/{job.value}"] = job.value**2
-                job.done(t)
-        except Empty:
-            continue
-        done += 1
-    return done
+def square(d: Dict, job: Job[int]) -> None:
+    """Do one job."""
+    with d.transaction() as t:
+        t[f"square/{job.value}"] = job.value**2
+        job.done(t)
 
 
 def main() -> None:
-    with three_nodes() as nodes, ThreadPoolExecutor() as threads:
+    with three_nodes() as (a, b, c), a.watch(prefix="square/") as results:
         for number in range(40):
-            nodes[number % 3].queue("jobs/").put(number)
-        nodes[2].queue("jobs/").get()
-        nodes[2].close()  # like a process that exits; if one is killed, its job is free again after the ttl
-        done = list(threads.map(work, nodes[:2]))
-        print(f"40 jobs, {len(nodes[0].scan('square/'))} done, by worker: {done}")
+            a.queue("jobs/").put(number)
+        unfinished = c.queue("jobs/").get()
+        c.close()  # like a process that exits; if one is killed, its job is free again after the ttl
+        with a.queue("jobs/").worker(partial(square, a)), b.queue("jobs/").worker(partial(square, b)):
+            done = {event.key for change in islice(results, 40) for event in change.events}
+        print(f"40 jobs, {len(done)} done, including job {unfinished.number}, whose first worker has gone")
 
 
 if __name__ == "__main__":

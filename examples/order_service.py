@@ -1,4 +1,4 @@
-"""An order service: FastAPI, pydantic models, and a worker that charges each order.
+"""An order service: FastAPI, pydantic models, a worker that charges each order, and a nightly report.
 
 One transaction takes the items from the stock, stores the order and queues its payment. So there is never an order
 without a job, or a job without an order. A payment that fails three times is kept as a failed job, until it is retried.
@@ -10,12 +10,12 @@ Then try it at http://localhost:8000/docs. `SERVICE` has the arguments of the di
 to run the service on several hosts. There is no authentication, so don't expose it as it is.
 """
 
-import asyncio
 import json
 import logging
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
+from datetime import datetime
 from decimal import Decimal
 from enum import StrEnum
 from typing import Annotated, Any
@@ -24,9 +24,11 @@ from fastapi import Depends, FastAPI, HTTPException, Path, Request
 from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
 import replidict.aio
-from replidict import ClosedError, Transaction
+from replidict import Transaction
+from replidict.aio import Job
 
 log = logging.getLogger(__name__)
+RETRY_DELAY = 5  # seconds after the first failed payment, and twice as many after the second
 
 
 class Product(BaseModel):
@@ -74,19 +76,6 @@ class FailedPayment(BaseModel):
     error: str | None
 
 
-class Shop:
-    """The typed views of the dict."""
-
-    def __init__(self, d: replidict.aio.AsyncDict[str, Any]) -> None:
-        self.d = d
-        self.products = d.sub("products/", type=Product, exact=True, keep_unknown=True)
-        self.orders = d.sub("orders/", type=Order, exact=True, keep_unknown=True)
-        self.payments = d.queue("payments/", type=Payment, exact=True, max_attempts=3, time_limit=60)
-
-
-# -- the worker -------------------------------------------------------------------------------------------------------
-
-
 async def charge(card: str, amount: Decimal, idempotency_key: str) -> None:
     """Stand in for a payment provider. A job can run twice, so a real provider needs the key to charge only once."""
     if card.endswith("0002"):
@@ -94,43 +83,48 @@ async def charge(card: str, amount: Decimal, idempotency_key: str) -> None:
     log.info("charged %s for order %s", amount, idempotency_key)
 
 
-def mark_paid(t: Transaction[str, Any], shop: Shop, job: replidict.aio.Job[Payment]) -> None:
-    """Mark the order as paid and remove its job, both or neither."""
-    orders = t.sub(shop.orders)
-    orders[job.value.order] = orders[job.value.order].model_copy(update={"state": State.PAID})
-    job.done(t)
+class Shop:
+    """The typed views of the dict, and the handlers of its jobs."""
 
+    def __init__(self, d: replidict.aio.AsyncDict[str, Any]) -> None:
+        self.d = d
+        self.products = d.sub("products/", type=Product, exact=True, keep_unknown=True)
+        self.orders = d.sub("orders/", type=Order, exact=True, keep_unknown=True)
+        self.payments = d.queue(
+            "payments/", type=Payment, exact=True, max_attempts=3, time_limit=60, backoff=lambda n: n * RETRY_DELAY
+        )
+        self.reports = d.queue("reports/", type=datetime, exact=True)
 
-async def work(shop: Shop) -> None:
-    """Charge for one order after another. If the block raises an error, the queue retries the job."""
-    while True:
-        try:
-            async with shop.payments.get() as job:
-                order = shop.orders[job.value.order]
-                await charge(order.purchase.card, order.total, job.value.order)
-                await shop.d.transact(mark_paid, shop, job)
-        except ClosedError:
-            return
-        except Exception:
-            log.exception("a payment has failed")
-            await asyncio.sleep(0.1)
+    async def pay(self, job: Job[Payment]) -> None:
+        """Charge for an order. Then mark it as paid and remove its job, both or neither."""
+        name = job.value.order
+        order = self.orders[name]
+        await charge(order.purchase.card, order.total, name)
 
+        def mark_paid(t: Transaction[str, Any]) -> None:
+            orders = t.sub(self.orders)
+            orders[name] = orders[name].model_copy(update={"state": State.PAID})
+            job.done(t)
 
-# -- the web application ----------------------------------------------------------------------------------------------
+        await self.d.transact(mark_paid)
+
+    async def report(self, job: Job[datetime]) -> None:
+        """Record the revenue so far, under the date on which the job was due."""
+        paid = [order.total for order in self.orders.values() if order.state is State.PAID]
+        await self.d.set(f"revenue/{job.value:%Y-%m-%d}", sum(paid, Decimal(0)))
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """Open the dict, and run a worker for as long as the application runs."""
+    """Open the dict, and run the workers and the schedule for as long as the application runs."""
     async with replidict.aio.open(**json.loads(os.environ["SERVICE"])) as d:
-        app.state.shop = Shop(d)
-        worker = asyncio.create_task(work(app.state.shop))
-        try:
+        shop = app.state.shop = Shop(d)
+        async with (
+            shop.payments.worker(shop.pay, concurrency=10),
+            shop.reports.worker(shop.report),
+            shop.reports.schedule("nightly", lambda due: due, cron="0 3 * * *"),
+        ):
             yield
-        finally:
-            worker.cancel()
-            with suppress(asyncio.CancelledError):
-                await worker
 
 
 async def current_shop(request: Request) -> Shop:

@@ -28,7 +28,7 @@ DONE = {
     "cron": "all machines have stopped",
     "fenced_worker": "nothing is moved: the lock 'accounts' is not \\(or no longer\\) held with the token 1: .*",
     "services": "one is draining: +10.0.0.2:25 draining",
-    "job_queue": r"40 jobs, 40 done, by worker: .*",
+    "job_queue": "40 jobs, 40 done, including job 1, whose first worker has gone",
     "settings": "in maintenance: False",
     "transfer": r"\d+ transfers were made, \d+ refused, and the sum is 100\.00",
     "unique_ids": "7500 numbers on 3 nodes, 7500 of them different",

@@ -1,6 +1,8 @@
 """Runs `examples/order_service.py`."""
 
 import json
+from datetime import UTC, datetime
+from decimal import Decimal
 
 import pytest
 from starlette.testclient import TestClient
@@ -14,6 +16,7 @@ PURCHASE = {"product": "tea", "count": 2, "card": "4242"}
 @pytest.fixture
 def client(tmp_path, monkeypatch):
     monkeypatch.setenv("SERVICE", json.dumps({"path": str(tmp_path / "data"), "timeout": 60}))
+    monkeypatch.setattr(order_service, "RETRY_DELAY", 0.01)
     with TestClient(order_service.app) as client:
         client.put("/products/tea", json={"price": "1.50", "stock": 3}).raise_for_status()
         yield client
@@ -52,3 +55,14 @@ def test_a_failed_payment_is_listed_and_can_be_retried(client, monkeypatch):
     assert client.get("/failed-payments").json() == []
     assert client.post("/failed-payments/1/retry").status_code == 404
     assert client.post(f"/failed-payments/{10**30}/retry").status_code == 422
+
+
+def test_the_nightly_report_adds_up_the_paid_orders(client):
+    client.put("/orders/a", json=PURCHASE).raise_for_status()
+    client.put("/orders/b", json=PURCHASE | {"count": 1, "card": "0002"}).raise_for_status()
+    wait_until_paid(client, "a")
+    shop = client.app.state.shop
+    assert "reports/.schedules/nightly" in shop.d
+    client.portal.call(shop.reports.put, datetime(2001, 2, 3, 3, tzinfo=UTC))
+    wait_until(lambda: "revenue/2001-02-03" in shop.d, "the report is written")
+    assert shop.d["revenue/2001-02-03"] == Decimal("3.00")
