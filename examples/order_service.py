@@ -120,7 +120,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with replidict.aio.open(**json.loads(os.environ["SERVICE"])) as d:
         shop = app.state.shop = Shop(d)
         async with (
-            shop.payments.worker(shop.pay, concurrency=10),
+            shop.payments.worker(shop.pay, concurrency=4),
             shop.reports.worker(shop.report),
             shop.reports.schedule("nightly", lambda due: due, cron="0 3 * * *"),
         ):
