@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest import mock
 
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
@@ -128,6 +129,7 @@ def simulate(
     with (
         limits.in_force(constants),
         mutants.without(without),
+        mock.patch("replidict.remote.remote_copy.holder_at", "a process of {}".format),  # not the real pid and host
         new_cluster(seed, nodes, options, keep_trace=keep_trace) as cluster,
         (upgrades := Upgrades(cluster, random.Random(f"seed {seed} releases"), may_mix=not connected)).in_force(),
     ):

@@ -61,17 +61,16 @@ def test_without_power_only_silence_tells() -> None:
         a_leader_without_power_is_missed_in_time(cluster)
 
 
-def test_a_seed_gives_the_same_run_to_the_byte() -> None:
+@pytest.mark.parametrize("arguments", ["12, seconds=20", "6, seconds=5, nodes=3, connected=True"])
+def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
     """The same seed gives the same trace, even if the process has another hash seed."""
-    code = (
-        "from tests.simulator import simulate; r = simulate(12, seconds=20); print(r.digest, sorted(r.counts.items()))"
-    )
+    code = f"from tests.simulator import simulate; r = simulate({arguments}); print(r.digest, sorted(r.counts.items()))"
     runs = {
         subprocess.run(
             [sys.executable, "-c", code], cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": seed}, check=True,
             capture_output=True, text=True,
         ).stdout
-        for seed in ("1", "2", "77")
+        for seed in ("1", "77")
     }  # fmt: skip
     assert len(runs) == 1
 
