@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
-from replidict.api.workers import BaseWorker, JobSource, Slot, running_in
+from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, running_in
 from replidict.errors import brief
 from replidict.options import Seconds
 from replidict.runtime.stop_signals import on_stop_signal
@@ -58,7 +58,11 @@ class Worker(BaseWorker):
     async def _work(self) -> None:
         """Run until a signal arrives or the caller is cancelled. Raises the error that has ended the worker, if any."""
         with on_stop_signal(self._interrupt):
-            await ended(self._task, on_cancel=self._interrupt)
+            ticks = asyncio.create_task(_tick())
+            try:
+                await ended(self._task, on_cancel=self._interrupt)
+            finally:
+                ticks.cancel()
         if self.error is not None:
             raise self.error
 
@@ -77,7 +81,7 @@ class Worker(BaseWorker):
             self._begin_stop()
             had_jobs = self._abandon()
             for task in tasks:
-                if not (self._task.cancelling() and task.cancelling()):  # don't interrupt a handler's cleanup
+                if not task.cancelling():  # don't interrupt a handler's cleanup
                     task.cancel()
             try:
                 await waiter.run(self._settle(had_jobs))
@@ -90,23 +94,26 @@ class Worker(BaseWorker):
         assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:
-            while (job := await waiter.run(self._next(slot))) is not None:
-                await self._run_job(slot, job)
-                while task.cancelling():  # before Python 3.13, a `TaskGroup` that fails leaves this count raised
-                    task.uncancel()
-        except Exception as error:  # noqa: BLE001 -- `work` raises it
+            while not task.cancelling() and (job := await waiter.run(self._next(slot))) is not None:
+                # A handler may cancel its own task, or set context variables. That must not affect later jobs.
+                await asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 -- `work` raises it
             self._fail(error)
 
-    async def _run_job(self, slot: Slot, job: AbstractAsyncContextManager[object]) -> None:
+    async def _run_job(self, slot: Slot, parent: asyncio.Task[None], job: AbstractAsyncContextManager[object]) -> None:
+        """Run a job in its own task. A `CancelledError` is the job's failure, unless the slot's task, `parent`, is
+        being cancelled."""
         try:
             async with job:
-                self._handled(slot, await self._call(slot, job), "await it in the handler")
+                self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
         except (Exception, asyncio.CancelledError) as error:
-            if _is_cancellation(error):
+            if isinstance(error, asyncio.CancelledError) and parent.cancelling():
                 raise
             self._log_failure(slot, job, error)
 
-    async def _call(self, slot: Slot, job: object) -> object:
+    async def _call(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
         result = self._handler(job)
         if not isawaitable(result):
             raise self._refuse(
@@ -116,14 +123,12 @@ class Worker(BaseWorker):
             )
         try:
             return await result
-        except asyncio.CancelledError as error:
-            if _is_cancellation(error):
+        finally:
+            if parent.cancelling():  # whatever the handler has made of its `CancelledError`
                 self._give_back(slot)
-            raise
 
 
-def _is_cancellation(error: BaseException) -> bool:
-    """Whether the error cancels the current task. A handler also raises `CancelledError` if it awaits another task that
-    was cancelled."""
-    task = asyncio.current_task()
-    return isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
+async def _tick() -> None:
+    """Keep waking the event loop, so that it runs the handler of a signal that another thread has received."""
+    while True:
+        await asyncio.sleep(SIGNAL_POLL)

@@ -10,6 +10,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -316,6 +317,36 @@ async def test_cancellations_within_a_handler_only_concern_its_job(d):
     assert cancelled.is_set() and states(d) == [("waiting", 2)]
 
 
+@in_a_loop
+async def test_each_job_has_a_task_of_its_own(d):
+    """A handler that cancels its task doesn't stop the worker, and its context variables don't reach the next job."""
+    user, seen = ContextVar("user", default=None), []
+
+    async def handle(job):
+        seen.append(user.get())
+        user.set(job.value)
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    put(d, "ann", "bob")
+    async with d.aio.queue("jobs/", max_attempts=1).worker(handle) as worker:
+        await until(lambda: not len(d.queue("jobs/")) or "stopped" in repr(worker), "both jobs have ended")
+    assert (seen, states(d)) == ([None, None], [("failed", 1)] * 2)
+
+
+@in_a_loop
+async def test_work_raises_a_base_exception_of_a_task(d):
+    class Abort(BaseException):
+        pass
+
+    async def handle(job):
+        raise Abort
+
+    put(d, 1)
+    with pytest.raises(Abort):
+        await d.aio.queue("jobs/").work(handle)
+
+
 # -- signals -----------------------------------------------------------------------------------------------------------
 
 
@@ -370,6 +401,21 @@ async def test_one_signal_stops_all_calls_of_work(d):
     signal.raise_signal(signal.SIGINT)
     await calls
     assert handlers() == before
+
+
+@in_a_loop
+async def test_a_signal_that_another_thread_receives_wakes_an_idle_event_loop(d):
+    over = threading.Event()
+
+    def interrupt():
+        until_waiting(d)
+        signal.raise_signal(signal.SIGINT)
+        return over.wait(60)
+
+    interrupted = asyncio.create_task(asyncio.to_thread(interrupt))
+    await d.aio.queue("jobs/").work(send)
+    over.set()
+    assert await interrupted
 
 
 PROGRAM = """
