@@ -19,7 +19,7 @@ from replidict.api.transaction import Transaction, TransactionState, state_of, w
 from replidict.api.workers import GRACE, Worker
 from replidict.copy.calls import Prepared, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.leases import milliseconds
+from replidict.copy.leases import do_nothing, milliseconds
 from replidict.copy.locks import JobRequest, JobSpec, LockRequest
 from replidict.copy.queries import CountJobs, Jobs, pack_text
 from replidict.copy.waiting import Pending, Steps, Waiter
@@ -125,6 +125,8 @@ class BaseJob(Unpicklable, Generic[V]):
         """The exception that the program was already handling when it took the job."""
         self._unexplained = False
         """Whether `give_back` has ended the attempt without an error, which the `with` block may still raise."""
+        self._before_done: Callable[[], object] = do_nothing
+        """Called before the write that finishes the job is submitted. A worker then requests its next job."""
         try:
             self._value: V = self._decode()
         except BaseException as error:
@@ -178,6 +180,7 @@ class BaseJob(Unpicklable, Generic[V]):
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
         state = state_of(t, self._core.copy, "done(t)")
         self._check()
+        self._before_done()
         state.jobs.append(cmd.FinishJob(self._job.item.key, self._request.number))
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
         state.afterwards.append(self._note_outcome)
@@ -278,6 +281,7 @@ class BaseJob(Unpicklable, Generic[V]):
                 self._request.on_lost.remove(lost.finish)
 
     def _finish(self, waiter: Waiter) -> Steps[None]:
+        self._before_done()
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:

@@ -9,6 +9,8 @@ Rules:
 3. One more thread or task supervises the slots. Once the worker is stopping, it waits for the running jobs, and gives
    back those that outlast the grace period. So stopping only sets a flag, which a signal handler may do.
 4. A slot stores its job before it reads `_stopping`. So either the slot gives the job back, or the supervisor sees it.
+5. If the handler calls `job.done` itself, the next job is requested then, for the same reason as in rule 2. The handler
+   may run on for long, so the supervisor withdraws a request that its slot has left unused for `AHEAD_FOR` seconds.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
 from contextvars import ContextVar
+from functools import partial
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 from math import inf
 from typing import Any, Protocol, Self
@@ -24,7 +27,7 @@ from typing import Any, Protocol, Self
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
-from replidict.copy.locks import JobRequest, JobSpec, LockRequest
+from replidict.copy.locks import ASKED, JobRequest, JobSpec, LockRequest
 from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
 from replidict.errors import (
     ClosedError,
@@ -55,6 +58,9 @@ SIGNAL_POLL = 0.25
 """How often `work` and `stop` wake up, in seconds. Python runs signal handlers in the main thread, but doesn't wake
 that thread for a signal that the system has delivered to another one."""
 
+AHEAD_FOR = 0.1
+"""How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
+
 STOPPED = "its worker was stopped, and has given it back"
 
 USE_ASYNCIO = "take the queue from `d.aio`, whose workers await their handler"
@@ -83,8 +89,9 @@ class Slot:
         self.waiter = waiter
         self.held: Held | None = None
         """The job that is running."""
-        self.ahead: LockRequest | None = None
-        """The request for the next job, until the slot begins to wait for that job (rule 2)."""
+        self.ahead: list[LockRequest] = []
+        """The request for the next job, if any, until the slot begins to wait for that job (rule 2). Whoever removes
+        the request from this list owns it."""
         self.abandoned = False
         """Set when the job has outlasted the grace period."""
         self.over = False
@@ -116,6 +123,7 @@ class BaseWorker(Unpicklable):
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
         self._stopping = self._hurried = False
+        self._watching = False  # whether the supervisor looks for unused requests (rule 5)
         self._ended = Latch()
         self.error: BaseException | None = None
         """The error that has ended this worker, or None. Errors of single jobs are only logged."""
@@ -162,10 +170,14 @@ class BaseWorker(Unpicklable):
             try:
                 if not waiter.copy.is_readable:
                     yield from waiter.until_readable(inf)
-                ahead, slot.ahead = slot.ahead, None
+                ahead = None
+                with suppress(IndexError):
+                    ahead = slot.ahead.pop()
                 slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
                 if not self._stopping:
-                    return self._queue._job(held)
+                    job = self._queue._job(held)
+                    job._before_done = partial(self._ask_early, slot, held)
+                    return job
                 withdraw(held)
             except DecodingError as error:
                 logger.error("the worker of %r can't decode a job: %s", self._name, error)
@@ -186,13 +198,29 @@ class BaseWorker(Unpicklable):
             if iscoroutine(result):
                 result.close()
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
-        if not self._stopping:
-            locks, spec = self._core.copy.locks, self._queue._spec
-            slot.ahead = request = locks.request(spec, slot.waiter.wake)
-            try:
-                locks.ask(request, spec, True, later=True)
-            except ReplidictError:  # the dict is closing, which `_next` will report
-                self._drop_ahead(slot)
+        self._ask_ahead(slot)
+
+    def _ask_ahead(self, slot: Slot) -> bool:
+        """Queue the request for the next job (rule 2). Returns whether this call has queued one."""
+        if self._stopping or slot.ahead:
+            return False
+        locks, spec = self._core.copy.locks, self._queue._spec
+        request = locks.request(spec, slot.waiter.wake)
+        try:
+            locks.ask(request, spec, True, later=True)
+        except BaseException as error:
+            locks.withdraw(request)
+            if isinstance(error, ReplidictError):  # the dict is closing, which `_next` will report
+                return False
+            raise
+        slot.ahead.append(request)  # only now, or the supervisor's withdrawal could overtake the request
+        return True
+
+    def _ask_early(self, slot: Slot, held: Held) -> None:
+        """Called by `job.done` (rule 5). A time limit would already run while the next job waits for its slot."""
+        if slot.held is held and not self._queue._spec.limit_ms and self._ask_ahead(slot) and not self._watching:
+            self._watching = True
+            self._supervisor.wake()
 
     def _refuse(self, slot: Slot, why: str) -> TypeError:
         """End the worker because its handler is of the wrong kind. Otherwise it would use up the attempts of all jobs.
@@ -222,9 +250,16 @@ class BaseWorker(Unpicklable):
         self._begin_stop()
 
     def _drop_ahead(self, slot: Slot) -> None:
-        request, slot.ahead = slot.ahead, None
-        if request is not None:
-            self._core.copy.locks.withdraw(request)
+        for request in list(slot.ahead):
+            self._drop(slot, request)
+
+    def _drop(self, slot: Slot, request: LockRequest) -> None:
+        """Withdraw a request for the next job, unless the slot has begun to wait for it."""
+        try:
+            slot.ahead.remove(request)
+        except ValueError:
+            return
+        self._core.copy.locks.withdraw(request)
 
     def _give_back(self, slot: Slot) -> bool:
         """Give a slot's job back without counting the attempt. Returns whether the slot still had a job."""
@@ -240,8 +275,23 @@ class BaseWorker(Unpicklable):
     def _until_grace_ends(self) -> Steps[None]:
         """Wait until the worker is stopping, and its jobs have ended or have had their grace period."""
         while not self._stopping:
-            yield None
+            if self._watching:
+                yield from self._drop_unused()
+            else:
+                yield None
+        for slot in self._slots:
+            self._drop_ahead(slot)
         yield from self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace)
+
+    def _drop_unused(self) -> Steps[None]:
+        """Withdraw the requests that have been answered, and that their slots don't use in time (rule 5)."""
+        answered = [(slot, each) for slot in self._slots for each in list(slot.ahead) if each.state is not ASKED]
+        yield from self._until(lambda: self._stopping, AHEAD_FOR)
+        for slot, request in answered:
+            self._drop(slot, request)
+        self._watching = False  # reset it first: a slot that makes a request from now on sets it again
+        if any(slot.ahead for slot in self._slots):
+            self._watching = True
 
     def _abandon(self) -> bool:
         """Give back the jobs that are still running. Returns whether there were any."""

@@ -151,6 +151,34 @@ def test_finishing_and_taking_share_a_log_entry(d, start, limits, most):
     assert d.status().applied_index - before <= 100 * most
 
 
+def store_result(d, job):
+    with d.transaction() as t:
+        t["result"] = job.value
+        job.done(t)
+
+
+@pytest.mark.parametrize("finish", [store_result, lambda d, job: job.done()])
+def test_they_also_share_an_entry_if_the_handler_finishes_its_job(d, finish):
+    put(d, *range(100))
+    before = d.status().applied_index
+    with d.queue("jobs/", max_attempts=3).worker(partial(finish, d)):
+        until_done(d)
+    assert d.status().applied_index - before <= 130
+
+
+def test_a_handler_that_runs_on_after_done_does_not_keep_the_next_job(d, start):
+    stored, go_on = threading.Event(), threading.Event()
+    put(d, 1, 2)
+    with start(d, lambda job: (store_result(d, job), stored.set(), go_on.wait(600)), {"max_attempts": 1}):
+        try:
+            assert stored.wait(60)
+            wait_until(lambda: states(d) == [("waiting", 0)], "the next job is free")
+        finally:
+            go_on.set()
+        until_done(d)
+    assert d["result"] == 2
+
+
 # -- wrong handlers and arguments --------------------------------------------------------------------------------------
 
 
