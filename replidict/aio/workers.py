@@ -107,7 +107,8 @@ class Worker(BaseWorker):
         being cancelled."""
         try:
             async with job:
-                self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
+                with self._handling(slot):
+                    self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and parent.cancelling():
                 raise

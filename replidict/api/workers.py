@@ -16,8 +16,8 @@ Rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
@@ -122,7 +122,7 @@ class BaseWorker(Unpicklable):
         self._core.copy.check_access(Touch("entries", self._name))
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
-        self._stopping = self._hurried = False
+        self._stopping = self._hurried = self._signalled = False
         self._watching = False  # whether the supervisor looks for unused requests (rule 5)
         self._ended = Latch()
         self.error: BaseException | None = None
@@ -144,7 +144,7 @@ class BaseWorker(Unpicklable):
 
     def _interrupt(self) -> None:
         """Begin to stop, or end the grace period if the worker is already stopping."""
-        self._hurried = self._stopping
+        self._hurried, self._signalled = self._stopping, True
         self._begin_stop()
 
     # -- slots --------------------------------------------------------------------------------------------------------
@@ -190,6 +190,17 @@ class BaseWorker(Unpicklable):
             slot.held = None
             if self._stopping:
                 return None
+
+    @contextmanager
+    def _handling(self, slot: Slot) -> Iterator[None]:
+        """The context of a handler. An error after a signal uses no attempt: systemd and Ctrl-C also signal the
+        programs that the handler has started."""
+        try:
+            yield
+        except Exception:
+            if self._signalled:
+                self._give_back(slot)
+            raise
 
     def _handled(self, slot: Slot, result: object, instead: str) -> None:
         """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
@@ -425,7 +436,7 @@ class Worker(BaseWorker):
 
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
-            with job:
+            with job, self._handling(slot):
                 self._handled(slot, self._handler(job), USE_ASYNCIO)
         except Exception as error:  # noqa: BLE001 -- it is logged
             self._log_failure(slot, job, error)

@@ -388,10 +388,8 @@ def handlers():
 @POSIX
 def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
     def handle(job):
-        threads = {each for each in threading.enumerate() if each.name.startswith("worker jobs/ ")}
-        [idle] = threads - {threading.current_thread()}
         os.kill(os.getpid(), signal.SIGINT)
-        idle.join(60)
+        until_waiting(d, 0)
         os.kill(os.getpid(), signal.SIGINT)
         job.lost.wait(60)
 
@@ -400,6 +398,25 @@ def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
         pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
         jobs.work(handle, concurrency=2, grace=600)
     assert handlers() == before and states(d) == [("waiting", 0)]
+
+
+@POSIX
+@pytest.mark.parametrize("in_tasks", [False, True])
+def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
+    """systemd and Ctrl-C also signal the programs that a handler has started."""
+
+    def handle(job):
+        until_waiting(d)
+        os.kill(os.getpid(), signal.SIGTERM)
+        until_waiting(d, 0)
+        raise subprocess.CalledProcessError(-signal.SIGTERM, "ffmpeg")
+
+    put(d, 1)
+    if in_tasks:
+        asyncio.run(d.aio.queue("jobs/", max_attempts=1).work(partial(asyncio.to_thread, handle), concurrency=2))
+    else:
+        d.queue("jobs/", max_attempts=1).work(handle, concurrency=2)
+    assert states(d) == [("waiting", 0)] and "ffmpeg" in caplog.text
 
 
 @POSIX
