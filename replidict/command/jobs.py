@@ -11,7 +11,7 @@ from replidict.command.literals import for_scripts, hint_at_prefix, shown, utf8
 from replidict.command.options import as_json_option, asking
 from replidict.command.output import Failure, print_json, print_result, print_table, shortened
 from replidict.errors import EncodingError, brief
-from replidict.machine.codec import decode
+from replidict.machine.codec import LABEL, decode
 from replidict.machine.queues import DIGITS, JobState
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
@@ -89,13 +89,18 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
 
 
 def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
+    """Describe the schedules. Each record is read by itself, because the node refuses a list with one bad value."""
     under = records_of(prefix)
-    return [
-        described(decode(entry.key).removeprefix(under), record)
-        for part in client.stream(msg.ListEntriesRequest, under, None, msg.PAGE_MAX, False)
-        for entry in part.entries
-        if (record := decode_record(entry.value or b"")) is not None
-    ]
+    keys = [key for part in client.stream(msg.ListKeysRequest, under, None, msg.PAGE_MAX, False) for key in part.keys]
+    found = []
+    for key in keys:
+        try:
+            data = client.request(msg.GetRequest, key, False).value or b""
+        except EncodingError:
+            continue
+        if (record := decode_record(data)) is not None or data.startswith(LABEL):
+            found.append(described(decode(key).removeprefix(under), record))
+    return found
 
 
 def _hint_at_queues(client: Client, prefix: str) -> None:

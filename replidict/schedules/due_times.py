@@ -4,6 +4,7 @@ what its clocks show, which is wrong when daylight saving time ends."""
 from __future__ import annotations
 
 import datetime as dt
+import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -27,7 +28,7 @@ class DueTimes:
         if (cron is None) == (every is None):
             raise ValueError("a schedule needs either cron=, such as '0 3 * * *', or every=, in seconds, but not both")
         self.zone = _zone_of(timezone)
-        self._cron = "" if cron is None else " ".join(text_of(cron, "cron", 1).split())
+        self._cron = "" if cron is None else _expression_of(cron)
         self._every = None if every is None else _interval_of(every)
         self.text = f"{self._cron} ({self.zone})" if self._every is None else f"every {_seconds_in(self._every)} s"
         """Describes the times for people. Schedules with the same text have the same times."""
@@ -59,6 +60,18 @@ class DueTimes:
             later = self.after(middle)
             found, limit = (later, limit) if later <= until else (first, middle)
         return found
+
+
+def _expression_of(cron: str) -> str:
+    """Normalize the spaces, and refuse a step that doesn't fit its field. Cron would run `*/90 * * * *` every hour."""
+    fields = text_of(cron, "cron", 1).split()
+    for field, most in zip(reversed(fields[:-3]), (24, 60, 60), strict=False):
+        if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
+            raise ValueError(
+                f"cron={brief(cron)}: the step in {brief(field)} must be at most {most}, because it counts only "
+                "within its field. For a longer interval, use every="
+            )
+    return " ".join(fields)
 
 
 def _interval_of(every: Seconds) -> timedelta:

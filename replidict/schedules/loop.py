@@ -7,11 +7,14 @@ Rules:
 2. Before a job is put, the record is read linearizably, and only then the clock. So a process that waits out an outage
    puts the latest time, not the one at which the outage began.
 3. Timers don't notice that the wall clock was set, or that the machine was suspended. So no sleep is longer than `NAP`.
+4. The planner remembers nothing until the record was read linearizably. A copy that has missed a deploy may still have
+   this process's definition, and the times since then would look like missed ones.
 """
 
 from __future__ import annotations
 
 import logging
+from copy import copy as duplicate
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -30,7 +33,7 @@ from replidict.operations.queues import adopting
 from replidict.options import Options
 from replidict.schedules.due_times import DueTimes
 from replidict.schedules.planner import Plan, Planner, is_ahead
-from replidict.schedules.records import decode_record, encode_record, records_of
+from replidict.schedules.records import ScheduleRecord, decode_record, encode_record, records_of
 
 logger = logging.getLogger(__name__)
 
@@ -81,17 +84,20 @@ class ScheduleLoop:
     def __init__(
         self, copy: DictCopy, codec: Codec, options: Options, seconds: float, prefix: str, name: str, times: DueTimes
     ) -> None:
-        """`seconds` is the timeout of each read and write. Raises `ValueError` if `name` or `times` is invalid."""
+        """`seconds` is the timeout of each read and write. Raises `ValueError` if `name` or `times` is invalid, and
+        `EncodingError` if the codec can't store a record."""
         self._copy, self._codec, self._seconds, self._prefix, self._times = copy, codec, seconds, prefix, times
         self._key = record_key(prefix, name, options)
         self.label = f"the schedule {name!r} of {prefix!r}"
         now = self._now()
         self._next = times.after(now)
         self._planner = Planner(times, now)
+        encode_record(ScheduleRecord(times.text, now, self._next), codec)
         self._look: _Look | None = None
         self._pause = 0.0
         self._trouble: type[BaseException] | None = None  # the kind of the last error, until things work again
         self._is_ahead = False
+        self._has_caught_up = False  # rule 4
         self.stopping = False
         """Set this, and end the current wait, to make `until_due` return None."""
 
@@ -133,7 +139,7 @@ class ScheduleLoop:
             yield from self._sleep(self._pause, self._times.after(self._now()))
         while not self._has_ended:
             try:
-                look = yield from self._read(waiter)
+                look = yield from self._read(waiter, linearizable=not self._has_caught_up)
                 if look.changes_record:
                     self._look = look = yield from self._read(waiter, linearizable=True)
                 if look.plan.due is not None:
@@ -143,11 +149,7 @@ class ScheduleLoop:
                 else:
                     self._pause, self._trouble = 0.0, None
                     yield from self._sleep(READ_EVERY, look.plan.next)
-            except (
-                ReplidictError,
-                OverflowError,
-                ValueError,
-            ) as error:  # the record may have times without a successor
+            except (ReplidictError, ValueError) as error:  # a rare cron expression may have no further time
                 self._note_trouble(error)
                 yield from self._sleep(self._pause, self._times.after(self._now()))
         if not self.stopping:
@@ -190,7 +192,9 @@ class ScheduleLoop:
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Look]:
         row = next(iter((yield from asking(waiter, Find([self._key]), self._seconds, linearizable)).rows), None)
         stored, now = None if row is None else decode_record(row.value, self._codec), self._now()
-        plan = self._planner.plan(stored, now, may_put=may_put)
+        self._has_caught_up |= linearizable
+        planner = self._planner if self._has_caught_up else duplicate(self._planner)
+        plan = planner.plan(stored, now, may_put=may_put)
         self._next = plan.next
         was_ahead, self._is_ahead = self._is_ahead, is_ahead(plan.record, now)
         if self._is_ahead and not was_ahead:

@@ -10,7 +10,8 @@ Rules:
    into the record once, on opening. It does so again only if nobody follows the definition that is there.
 4. A clock that was far ahead leaves `last` in the future, which would silence the schedule. So the record also has the
    period that was skipped to get there. A process whose clock is in that period applies rule 1 to the period's start.
-5. If the record is removed or reverted, a running process writes back the one that it saw last.
+5. If the record is removed or reverted, a running process writes back the one that it saw last, unless that one
+   came from a wrong clock. So removing the record repairs the schedule.
 """
 
 from __future__ import annotations
@@ -59,8 +60,7 @@ class Planner:
     def plan(self, stored: ScheduleRecord | None, now: datetime, *, may_put: bool = True) -> Plan:
         """Return what to do, given the stored record. Without `may_put`, a job that is due is left for later."""
         times = self._times
-        if self._seen is not None and is_ahead(self._seen, now):
-            self._seen = None  # so that removing such a record repairs the schedule
+        self._notice_reset(stored, now)
         if stored is not None:
             self.note(stored)
         if self._since > now + SKEW:
@@ -82,6 +82,13 @@ class Planner:
         if record is None or self._describes(record, now, done, due):
             return Plan(ScheduleRecord(times.text, self._since, following, last, skipped), due, following)
         return Plan(replace(record, last=last, skipped=skipped), due, following)
+
+    def _notice_reset(self, stored: ScheduleRecord | None, now: datetime) -> None:
+        """If a record from a wrong clock was removed, forget it, and begin after the times that are done (rule 5)."""
+        seen = self._seen
+        if seen is not None and is_ahead(seen, now) and (stored is None or not is_ahead(stored, now)):
+            self._seen = None
+            self._since = max(self._since, now if seen.skipped is None else min(now, seen.skipped[0]))
 
     def _describes(self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None) -> bool:
         """Whether this process should write its definition and its next time into the record (rule 3)."""

@@ -9,10 +9,13 @@ from typing import Annotated, Any
 import msgspec
 
 from replidict.errors import EncodingError
-from replidict.machine.codec import DEFAULT_CODEC, Codec
+from replidict.machine.codec import DEFAULT_CODEC, Codec, without_label
 
 RECORD_MAX = 4096
 """A value with more bytes is no record, and is not decoded."""
+
+YEARS = range(1900, 9000)
+"""A value with a time in another year is no record. Calculating with such a time could overflow."""
 
 Time = Annotated[datetime, msgspec.Meta(tz=True)]
 
@@ -32,8 +35,11 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
     """The most recent long period before `last` in which no due time has put a job."""
 
 
-def described(name: str, record: ScheduleRecord) -> dict[str, str | None]:
-    """Return what the command and the status page show of a schedule, with the times in ISO 8601."""
+def described(name: str, record: ScheduleRecord | None) -> dict[str, str | None]:
+    """Return what the command and the status page show of a schedule, with the times in ISO 8601. `record` is None if
+    it can't be decoded here."""
+    if record is None:
+        return {"name": name, "when": None, "last": None, "next": None}
     last = None if record.last is None else record.last.isoformat()
     return {"name": name, "when": record.when, "last": last, "next": record.next.isoformat()}
 
@@ -46,27 +52,34 @@ def records_of(prefix: str) -> str:
 
 def encode_record(record: ScheduleRecord, codec: Codec) -> bytes:
     """Encode a record with the program's codec, so that the program can still read and export all values of its dict.
-    It is stored as a dict or, if the codec can't do that, as JSON. The built-in codec is the last resort."""
+    It is stored as a dict or, if the codec can't do that, as JSON. Raises `EncodingError` if it can do neither."""
     plain = msgspec.to_builtins(record) | {"skipped": record.skipped and [each.isoformat() for each in record.skipped]}
     as_json = msgspec.json.encode(plain)
     for form in (plain, as_json.decode(), as_json):
         with suppress(Exception):  # a program's codec may raise anything
-            if decode_record(data := codec.encode(form), codec) == record:
+            if _record_in(codec.decode(data := codec.encode(form))) == record:
                 return data
-    return DEFAULT_CODEC.encode(plain)
+    raise EncodingError(
+        "a schedule keeps its record in the dict, but this dict's codec= can store neither a dict, a str nor bytes. "
+        "Make the codec accept one of them"
+    )
 
 
 def decode_record(data: bytes, codec: Codec = DEFAULT_CODEC) -> ScheduleRecord | None:
-    """Decode a record. Returns None if the value is something else."""
+    """Decode a record. Returns None if the value is something else. JSON needs no codec to be read."""
     if len(data) <= RECORD_MAX:
-        with suppress(Exception):  # a program's codec may raise anything
-            return _record_in(codec.decode(data))
-        with suppress(EncodingError, ValueError, RecursionError):
-            return _record_in(DEFAULT_CODEC.decode(data))
+        for decode in (codec.decode, without_label):
+            with suppress(Exception):  # a program's codec may raise anything
+                return _record_in(decode(data))
     return None
 
 
-def _record_in(plain: Any) -> ScheduleRecord:
+def _record_in(plain: Any) -> ScheduleRecord | None:
     if isinstance(plain, str | bytes):
-        return msgspec.json.decode(plain, type=ScheduleRecord)
-    return msgspec.convert(plain, ScheduleRecord)
+        record = msgspec.json.decode(plain, type=ScheduleRecord)
+    else:
+        record = msgspec.convert(plain, ScheduleRecord)
+    last, skipped = record.last, record.skipped or ()
+    if any(time.year not in YEARS for time in (record.since, record.next, last, *skipped) if time is not None):
+        return None
+    return record if all(last is not None and time <= last for time in skipped) else None

@@ -120,6 +120,14 @@ def test_the_programs_codec_can_read_the_record(tmp_path, clock, codec):
         assert len(dict(d)) == 2
 
 
+def test_a_codec_that_cannot_store_the_record_is_refused(tmp_path):
+    """A record in another format would make every export of the dict fail."""
+    with ReplicatedDict(tmp_path, codec=SimpleNamespace(encode=lambda value: b"%d" % value, decode=int)) as d:
+        with pytest.raises(EncodingError, match="neither a dict, a str nor bytes"):
+            tick(d)
+        assert list(d) == []
+
+
 def test_bad_arguments_are_refused_at_once(d):
     """Nothing is written."""
     d.stream("s/").append(1)
@@ -168,6 +176,43 @@ def test_an_outage_puts_one_job_for_the_latest_time(clock):
             clock.minute = 3
             nodes.heal()
             wait_for_jobs(nodes[0], 3)
+
+
+def test_a_rollback_on_a_stale_copy_begins_with_its_next_time(clock):
+    """The node has missed a deploy, so its copy still has the definition that it opens."""
+
+    def has(when):
+        return nodes[1].get("q/.schedules/tick", {}).get("when") == when
+
+    with Cluster(timeout=60) as nodes:
+        tick(nodes[0]).close()
+        nodes.partition([0], [1, 2])
+        with nodes[1].queue("q/").schedule("tick", minute_of, every=3600):
+            wait_until(lambda: has("every 3600 s"), "the deploy has changed the record")
+        clock.minute = 5
+        with tick(nodes[0]):
+            nodes.heal()
+            wait_until(lambda: has("every 60 s") or jobs_in(nodes[0]), "the rollback has written")
+            clock.minute = 6
+            wait_for_jobs(nodes[0], 6)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {"last": "9999-12-31T23:59:59Z"},
+        {"last": "2026-01-01T00:00:00Z", "skipped": ["2027-01-01T00:00:00Z", "2027-01-01T00:00:01Z"]},
+        {"when": 1},
+    ],
+)
+def test_a_malformed_record_is_replaced(d, clock, damage):
+    """The schedule then starts afresh."""
+    tick(d).close()
+    d["q/.schedules/tick"] = (sound := d["q/.schedules/tick"]) | damage
+    with tick(d):
+        assert d["q/.schedules/tick"] == sound
+        clock.minute = 1
+        wait_for_jobs(d, 1)
 
 
 def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import pickle
+from types import SimpleNamespace
 
 import pytest
 
+from replidict import ReplicatedDict
 from replidict.command.formats.exports import BEGIN, END
 from tests.support.clusters import cluster
 from tests.support.command import out, run
@@ -55,6 +58,32 @@ def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
         for each in (node, other):
             listed = json.loads(out(each, "jobs", "q/", "--json"))
             assert (len(listed["jobs"]), listed["schedules"]) == (3, expected)
+
+
+@pytest.mark.parametrize(
+    ("codec", "when"),
+    [
+        (SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads), "every 60 s"),
+        (SimpleNamespace(encode=pickle.dumps, decode=pickle.loads), None),
+    ],
+    ids=["JSON", "pickle"],
+)
+def test_schedules_and_a_custom_codec(tmp_path, codec, when):
+    """A node without the codec shows at least the name. A value that the node can't decode hides no other record."""
+
+    def listed(node):
+        assert out(node, "jobs", "q/").splitlines()[-1].startswith("tick")
+        return [(each["name"], each["when"]) for each in json.loads(out(node, "jobs", "q/", "--json"))["schedules"]]
+
+    with cluster(tmp_path, 1, codec=codec, timeout=30) as (node,):
+        node.queue("q/").schedule("tick", 1, every=60).close()
+        with ReplicatedDict.connect(node.status().address, timeout=30) as plain:
+            plain["q/.schedules/bad"] = 1
+        assert listed(node) == [("tick", "every 60 s")]
+    with cluster(tmp_path / "plain", 1, timeout=30) as (node,):
+        with ReplicatedDict.connect(node.status().address, codec=codec, timeout=30) as program:
+            program.queue("q/").schedule("tick", 1, every=60).close()
+        assert listed(node) == [("tick", when)]
 
 
 def test_an_export_keeps_the_state_of_each_job(node, tmp_path):

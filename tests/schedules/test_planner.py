@@ -124,6 +124,22 @@ def test_a_clock_that_was_far_ahead_does_not_silence_the_schedule(restarts, wron
     assert world.hours()[-2:] == [103, 104] and len({*early, *world.hours()}) == len(early) + len(world.jobs)
 
 
+@pytest.mark.parametrize("jumps", [[100], [50, 100]])
+def test_removing_the_record_undoes_a_jump_and_repeats_no_time(jumps):
+    """This is what the warning about a wrong clock recommends. The processes keep running."""
+    world = World()
+    process, _ = world.open(every=3600), world.open(every=3600)
+    world.run(2.5 * HOUR)
+    for hours in jumps:
+        process.error = hours * HOUR
+        process.look()
+    process.error = timedelta()
+    world.run(10 * MINUTE)
+    world.record = None
+    world.run(2 * HOUR)
+    assert world.hours() == [1, 2, *(hours + 2 for hours in jumps), 3, 4]
+
+
 def test_a_changed_definition_begins_with_its_next_time():
     """So does the old one after a rollback."""
     world = World()
