@@ -15,6 +15,7 @@ Rules:
 
 from __future__ import annotations
 
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
@@ -22,6 +23,7 @@ from contextvars import ContextVar
 from functools import partial
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 from math import inf
+from subprocess import CalledProcessError
 from typing import Any, Protocol, Self
 
 from replidict.api.core import DictCore, Unpicklable
@@ -57,6 +59,9 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
 SIGNAL_POLL = 0.25
 """How often `work` and `stop` wake up, in seconds. Python runs signal handlers in the main thread, but doesn't wake
 that thread for a signal that the system has delivered to another one."""
+
+SIGNAL_LAG = 0.5
+"""If a signal has killed a handler's child process, the main thread gets this many seconds to handle that signal."""
 
 AHEAD_FOR = 0.1
 """How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
@@ -437,6 +442,15 @@ class Worker(BaseWorker):
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
             with job, self._handling(slot):
-                self._handled(slot, self._handler(job), USE_ASYNCIO)
+                self._handled(slot, self._call(slot, job), USE_ASYNCIO)
         except Exception as error:  # noqa: BLE001 -- it is logged
             self._log_failure(slot, job, error)
+
+    def _call(self, slot: Slot, job: object) -> object:
+        try:
+            return self._handler(job)
+        except CalledProcessError as error:
+            if error.returncode in (-signal.SIGTERM, -signal.SIGINT):
+                assert isinstance(slot.waiter, ThreadWaiter)
+                slot.waiter.run(self._until(lambda: self._stopping, SIGNAL_LAG))
+            raise

@@ -420,6 +420,19 @@ def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
 
 
 @POSIX
+def test_a_child_may_die_of_the_signal_before_work_has_handled_it(d, monkeypatch):
+    monkeypatch.setattr("replidict.api.workers.SIGNAL_LAG", 60)
+
+    def handle(job):
+        threading.Timer(0.05, os.kill, [os.getpid(), signal.SIGTERM]).start()
+        raise subprocess.CalledProcessError(-signal.SIGTERM, "ffmpeg")
+
+    put(d, 1)
+    d.queue("jobs/", max_attempts=1).work(handle)
+    assert states(d) == [("waiting", 0)]
+
+
+@POSIX
 def test_ctrl_c_during_stop_gives_the_jobs_back_first(d):
     begun = threading.Event()
 
