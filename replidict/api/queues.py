@@ -127,6 +127,8 @@ class BaseJob(Unpicklable, Generic[V]):
         """Whether `give_back` has ended the attempt without an error, which the `with` block may still raise."""
         self._before_done: Callable[[], object] = do_nothing
         """Called before the write that finishes the job is submitted. A worker then requests its next job."""
+        self._patience: float | None = None
+        """How long that write may take, in seconds, or None for the dict's timeout."""
         try:
             self._value: V = self._decode()
         except BaseException as error:
@@ -282,7 +284,7 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _finish(self, waiter: Waiter) -> Steps[None]:
         self._before_done()
-        return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
+        return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED, self._patience)
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
         """`error` is the exception that the caller of `give_back` is handling."""
@@ -303,7 +305,7 @@ class BaseJob(Unpicklable, Generic[V]):
         text = error_text(reason, self._unrelated)
         return self._end(waiter, cmd.EndAttempt(self._request.number, 0, text, fail=True), FAILED)
 
-    def _end(self, waiter: Waiter, operation: cmd.Operation, how: str) -> Steps[None]:
+    def _end(self, waiter: Waiter, operation: cmd.Operation, how: str, seconds: float | None = None) -> Steps[None]:
         """End the job, unless that has already been done. `how` is `FINISHED`, `GIVEN_BACK` or `FAILED`.
 
         Raises `LeaseLost` if the job was lost, or has been ended in another way.
@@ -317,7 +319,7 @@ class BaseJob(Unpicklable, Generic[V]):
         request.finishing = True  # keeps the node from reporting the job as lost when it ends
         try:
             size = ERROR_MAX if type(operation) is cmd.EndAttempt else 64
-            result = yield from waiter.write(Prepared(operation, size), self._core.timeout)
+            result = yield from waiter.write(Prepared(operation, size), seconds or self._core.timeout)
         except LeaseLost:
             result = None
         except NotCommitted:

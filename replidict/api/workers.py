@@ -11,6 +11,8 @@ Rules:
 4. A slot stores its job before it reads `_stopping`. So either the slot gives the job back, or the supervisor sees it.
 5. If the handler calls `job.done` itself, the next job is requested then, for the same reason as in rule 2. The handler
    may run on for long, so the supervisor withdraws a request that its slot has left unused for `AHEAD_FOR` seconds.
+6. Once the handler has returned, the write that finishes the job has no timeout. During an outage it stays queued,
+   ahead of any write that gives the job back. So the job runs again only if its lease has expired by then.
 """
 
 from __future__ import annotations
@@ -65,6 +67,9 @@ SIGNAL_LAG = 0.5
 
 AHEAD_FOR = 0.1
 """How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
+
+FOR_EVER = 30 * 86_400.0
+"""A timeout that outlasts an outage, in seconds (rule 6). Windows can't wait for much longer."""
 
 STOPPED = "its worker was stopped, and has given it back"
 
@@ -207,13 +212,14 @@ class BaseWorker(Unpicklable):
                 self._give_back(slot)
             raise
 
-    def _handled(self, slot: Slot, result: object, instead: str) -> None:
+    def _handled(self, slot: Slot, job: Any, result: object, instead: str) -> None:
         """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
         not been done, `instead` says what to change."""
         if result is not None and (isawaitable(result) or isgenerator(result) or isasyncgen(result)):
             if iscoroutine(result):
                 result.close()
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
+        job._patience = FOR_EVER
         self._ask_ahead(slot)
 
     def _ask_ahead(self, slot: Slot) -> bool:
@@ -442,7 +448,7 @@ class Worker(BaseWorker):
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
             with job, self._handling(slot):
-                self._handled(slot, self._call(slot, job), USE_ASYNCIO)
+                self._handled(slot, job, self._call(slot, job), USE_ASYNCIO)
         except Exception as error:  # noqa: BLE001 -- it is logged
             self._log_failure(slot, job, error)
 

@@ -18,6 +18,7 @@ from queue import SimpleQueue
 import pytest
 
 from replidict import AccessDenied, ClosedError, NotCommitted, Options, ReplicatedDict, ReplidictError
+from replidict.api.internals import core_of
 from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
 from tests.support.aio import in_a_loop, until
@@ -534,6 +535,28 @@ def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
             put(cluster[third], "afterwards")
             until_done(cluster[third])
         assert (seen, worker.error) == ([("meanwhile", 1), ("afterwards", 1)], None)
+
+
+def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
+    """The outage is longer than the dict's timeout, but shorter than the queue's ttl."""
+    seen = []
+    with Cluster(timeout=60) as cluster:
+        d = cluster[cluster.leader()]
+
+        def handle(job):
+            seen.append(job)
+            if job.attempts == 1:
+                cluster.partition([0], [1], [2])
+                wait_until(lambda: d.status().leader is None, "the outage is noticed")
+                core_of(d).timeout = 0
+
+        put(d, 1)
+        with start(d, handle, {"ttl": 600}):
+            wait_until(lambda: seen and (seen[0]._sent or seen[0]._ended), "the job is being finished")
+            core_of(d).timeout = 60
+            cluster.heal()
+            until_done(d)
+    assert len(seen) == 1
 
 
 def test_a_job_that_was_requested_during_an_outage_keeps_its_attempts(d, start, monkeypatch):
