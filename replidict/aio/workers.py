@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from inspect import isawaitable
 from typing import Any, Self
 
@@ -96,7 +96,8 @@ class Worker(BaseWorker):
         try:
             while not task.cancelling() and (job := await waiter.run(self._next(slot))) is not None:
                 # A handler may cancel its own task, or set context variables. That must not affect later jobs.
-                await asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
+                with suppress(asyncio.CancelledError):  # if this task is cancelled too, the loop ends
+                    await asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- `work` raises it

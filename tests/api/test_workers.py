@@ -364,6 +364,20 @@ async def test_each_job_has_a_task_of_its_own(d):
 
 
 @in_a_loop
+async def test_a_handler_may_cancel_its_task_after_done(d):
+    """Nothing is awaited afterwards, so the cancellation only takes effect when the task ends."""
+
+    async def handle(job):
+        await job.done()
+        asyncio.current_task().cancel()
+
+    put(d, 1, 2)
+    async with d.aio.queue("jobs/").worker(handle) as worker:
+        await until(lambda: not len(d.queue("jobs/")) or "stopped" in repr(worker), "both jobs have ended")
+    assert states(d) == []
+
+
+@in_a_loop
 async def test_work_raises_a_base_exception_of_a_task(d):
     class Abort(BaseException):
         pass
