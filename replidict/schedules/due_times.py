@@ -65,7 +65,7 @@ class DueTimes:
 def _expression_of(cron: str) -> str:
     """Normalize the spaces, and refuse a step that doesn't fit its field. Cron would run `*/90 * * * *` every hour."""
     fields = text_of(cron, "cron", 1).split()
-    for field, most in zip(reversed(fields[:-3]), (24, 60, 60), strict=False):
+    for field, most in zip(reversed(fields), (7, 12, 31, 24, 60, 60), strict=False):
         if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
             raise ValueError(
                 f"cron={brief(cron)}: the step in {brief(field)} must be at most {most}, because it counts only "
