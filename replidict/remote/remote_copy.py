@@ -75,8 +75,9 @@ class RemoteCopy(DictCopy):
         self.locks.abandon(OF_PARENT)
         for waiter in list(self.history.waiters.opened):
             waiter.closed = True
-        failure = self.failure
+        failure, has_token = self.failure, self.proposals.has_token
         self._begin(self.machine, self.link.for_child(), wake)
+        self.proposals.has_token = has_token
         if failure is not None:
             self.fail_calls(failure)
 

@@ -29,6 +29,7 @@ from replidict.server.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS,
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.command import run
+from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
 from tests.support.token_holder import Generator, Holder
 from tests.support.wire import SECRET
@@ -204,6 +205,13 @@ def test_calls_that_need_not_be_atomic_are_split(node, keys):
         assert d.revision == 2
         d.set_many(dict.fromkeys(keys, 2), ttl=3600)
         assert d.delete_many(keys) == len(keys)
+
+
+def test_a_forked_child_keeps_to_the_limits_of_a_batch(node, token):
+    """Otherwise the node would disconnect it each time that it sends the batch."""
+    pairs = {f"own/{n}": 1 for n in range(6001)}
+    with connect(node, token, copy=False) as d:
+        assert in_child(lambda: d.set_many(pairs, timeout=30)) == "2"
 
 
 def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
