@@ -71,7 +71,7 @@ class Caller:
     ) -> None:
         self._dict, self._log, self._responses, self._token = d, log, responses, token
         self._under = core_of(d).keyspace.prefix
-        self.token_id = None if token is None else token.id
+        self.token_id, self.has_token = None if token is None else token.id, token is not None
 
     def check(self, *touches: Touch) -> None:
         """Raise `AccessDenied`, and log that, unless the caller may do all of this."""

@@ -26,7 +26,7 @@ from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, rece
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
-from replidict.errors import AccessDenied, DecodingError, HistoryLost, ReplidictError
+from replidict.errors import AccessDenied, DecodingError, EncodingError, HistoryLost, ReplidictError
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.problems import Problem
@@ -137,7 +137,7 @@ class Watches:
             if change is not None:
                 caller.check_room()
                 stored = (data for event in change.events for data in (event.value, event.previous) if data is not None)
-                data = await self._values.convert(stored, partial(_data, change, self._values.decode))
+                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.has_token))
                 caller.check_room()
                 return f"id: {change.revision}\ndata: {data}\n\n"
             if (seconds := deadline - time.monotonic()) <= 0:
@@ -156,6 +156,8 @@ class Watches:
                     last_id = watch.revision
         except HistoryLost as lost:
             yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
+        except EncodingError as error:
+            yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
         except AccessDenied as error:
             yield _denied(error)
         except Problem as problem:
@@ -164,27 +166,31 @@ class Watches:
             yield ": this node has stopped\n\n"
 
 
-def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any]) -> str:
+def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], has_token: bool) -> str:
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            fields["value"] = _shown(event.value, decode, fields)
-        fields["previous"] = _shown(event.previous, decode, fields)
+            fields["value"] = _shown(event.value, decode, has_token, fields)
+        fields["previous"] = _shown(event.previous, decode, has_token, fields)
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(data: bytes | None, decode: Callable[[object, bytes], Any], fields: dict[str, object]) -> Json:
-    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`, because a
-    client that reconnects would get an error again."""
+def _shown(
+    data: bytes | None, decode: Callable[[object, bytes], Any], has_token: bool, fields: dict[str, object]
+) -> Json:
+    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. For a
+    caller without an access token, a `DecodingError` is raised instead, which ends the stream as in release 0.4.0."""
     try:
         value = None if data is None else decode(fields["key"], data)
     except DecodingError as error:
+        if not has_token:
+            raise
         fields["unshown"] = str(error)
         return Json("null")
     try:
-        return Json(json_of(value))
+        return Json(json_of(value, has_token))
     except (TypeError, ValueError, RecursionError, NotImplementedError):
         fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")

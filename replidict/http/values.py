@@ -1,15 +1,16 @@
 """Decodes stored values and converts them for responses, without holding up the event loop or the node.
 
-A large value may take seconds, so it is converted in a thread. Text and bytes are only copied, and need none. A thread
-would not help with a huge int, which holds the GIL: `requests.json_of` refuses it.
+A large value may take seconds, so it is converted in a thread. Text and bytes are only copied, and need none. Callers
+without an access token have threads of their own, and are never refused: each connection asks for one at a time.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-from replidict.api.internals import for_serving, undecoded
+from replidict.api.internals import acting_for, for_serving, undecoded
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.http.limits import Bulkhead
 
@@ -26,9 +27,16 @@ class StoredValues:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self.stored, self.decode = undecoded(for_serving(d))
-        self.bulkhead = Bulkhead("converting", 2, 254)
+        self._for_tokens = Bulkhead("converting for tokens", 2, 254)
+        self._for_others = Bulkhead("converting", 2, sys.maxsize)
+
+    def close(self) -> None:
+        """Start no further conversions in threads."""
+        self._for_tokens.close()
+        self._for_others.close()
 
     async def convert(self, stored: Iterable[bytes], call: Callable[[], Converted]) -> Converted:
         """Return the result of `call`, which converts these encoded values."""
         size = sum(64 if data.startswith(_LONG_TEXT_OR_BYTES) else len(data) for data in stored)
-        return call() if size <= INLINE_BYTES else await self.bulkhead.run(call, 0)
+        bulkhead = self._for_others if acting_for.get() is None else self._for_tokens
+        return call() if size <= INLINE_BYTES else await bulkhead.run(call, 0)

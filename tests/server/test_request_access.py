@@ -8,7 +8,7 @@ import logging
 import os
 import random
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import get_args
 
 import msgspec
@@ -20,6 +20,7 @@ from replidict.client import Client
 from replidict.copy.calls import Prepared
 from replidict.copy.waiting import Waiter, acting_for, run
 from replidict.http import requests
+from replidict.http.values import StoredValues
 from replidict.machine import commands as cmd
 from replidict.machine import decoding
 from replidict.machine.codec import decode, decode_untrusted, encode, encode_key, to_json
@@ -39,6 +40,7 @@ from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_t
 from tests.support.wire import SECRET
 
 KEY = encode_key("app/key")
+PORT_TOKEN = "the-token-of-the-port-itself"
 
 
 @pytest.fixture
@@ -157,29 +159,51 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     assert not built
 
 
-def test_no_value_holds_up_the_http_port(both, monkeypatch):
-    """A large value is converted in a thread. A huge int would hold the GIL even there, so it is refused."""
-    node, _ = both
-    node.update(large=[*range(10_000)], huge=[2**600_000])
-    threads, convert = [], requests.to_json
+def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch):
+    """A large value is converted in a thread. A huge int would take long even there, so a token doesn't get it."""
+    node, token = both
+    node.update({"app/large": [*range(10_000)], "app/huge": [2**600_000]})
+    threads, convert, headers = [], requests.to_json, {"Authorization": f"Bearer {token}"}
     monkeypatch.setattr(
         requests, "to_json", lambda *given: threads.append(threading.current_thread().name) or convert(*given)
     )
-    with serving(node) as (port, _), EventSource(port) as watch:
-        assert [request(port, "GET", f"/kv/{key}")[0] for key in ("large", "huge")] == [200, 406]
-        node["huge"] = 1
+    with serving(node, token=PORT_TOKEN) as (port, _), EventSource(port, token=token) as watch:
+        assert [request(port, "GET", f"/kv/app/{key}", headers=headers)[0] for key in ("large", "huge")] == [200, 406]
+        node["app/huge"] = 1
         assert "unshown" in watch.message()["events"][0]
     assert threads and all("converting" in name for name in threads)
 
 
-def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both):
-    """If it ended the stream, the client would reconnect and meet the same value again."""
+def test_the_limits_on_values_apply_only_to_tokens(both):
+    """Other callers get an int of any size, and wait for their turn however many want a large value."""
     node, _ = both
-    with serving(node) as (port, _), EventSource(port) as watch:
+    node["huge"] = 2**600_000
+    calls = [("GET", "/kv/huge"), ("POST", "/kv/huge?increment=1")]
+    with serving(node) as (port, _):
+        assert [request(port, method, path)[0] for method, path in calls] == [200, 200]
+
+    async def convert_many():
+        with closing(StoredValues(node)) as values:
+            return await asyncio.gather(*(values.convert([bytes(20_000)], int) for _ in range(600)))
+
+    assert asyncio.run(convert_many()) == [0] * 600
+
+
+def test_http_watches_and_a_value_that_nobody_can_decode(both):
+    """A token's watch gets past it. That of another caller ends with an error, as in release 0.4.0."""
+    node, token = both
+    with (
+        serving(node, token=PORT_TOKEN) as (port, _),
+        EventSource(port, token=token) as watch,
+    ):
+        before = node.revision
         run(copy_of(node), Waiter.write, Prepared(cmd.Put(KEY, b"\xd4\x63\x00"), 20), 60.0)
         assert "can't be decoded" in watch.message()["events"][0]["unshown"]
         node["app/key"] = 1
         assert watch.message()["events"][0]["value"] == 1
+        with EventSource(port, last_id=str(before), token=PORT_TOKEN) as other:
+            name, text = other.event()
+            assert name == "error" and "can't be decoded" in text
 
 
 def test_untrusted_values_have_the_same_json():
