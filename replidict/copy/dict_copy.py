@@ -307,6 +307,11 @@ class DictCopy(ABC):
         return self.is_lease_open(lease) and bool(self.machine.coordination.leases.keys_of(lease, 1))
 
     @property
+    def knows_tokens(self) -> bool:
+        """Whether this copy has the record of any access token. A partial copy has none."""
+        return bool(self.machine.coordination.tokens.by_id)
+
+    @property
     def lock_names(self) -> Collection[str]:
         """The names of the locks that are held or waited for."""
         return self.machine.coordination.locks.by_name.keys()

@@ -11,6 +11,8 @@ Rules:
 3. Tokens are compared in constant time. No token appears in a response or a log line.
 4. An access token may use only `TOKEN_ROUTES`, whose endpoints ask the request's `Caller`. The state machine checks its
    writes again. What was read for it is sent only if the token was still valid after the read.
+5. While the cluster has access tokens, no caller is sent a huge int, because converting it pauses the node, and a value
+   that can't be decoded ends no watch. Without tokens, both behave as in release 0.4.0.
 """
 
 from __future__ import annotations
@@ -71,7 +73,12 @@ class Caller:
     ) -> None:
         self._dict, self._log, self._responses, self._token = d, log, responses, token
         self._under = core_of(d).keyspace.prefix
-        self.token_id, self.has_token = None if token is None else token.id, token is not None
+        self.token_id = None if token is None else token.id
+
+    @property
+    def wary(self) -> bool:
+        """Whether a token may have stored or requested the values that are sent (rule 5)."""
+        return self._token is not None or core_of(self._dict).copy.knows_tokens
 
     def check(self, *touches: Touch) -> None:
         """Raise `AccessDenied`, and log that, unless the caller may do all of this."""

@@ -222,8 +222,8 @@ class Endpoints:
             return Response(status_code=304, headers=_headers(seen.revision))
         if seen is None:
             raise _absent(key)
-        data, values, has_token = seen.value, self._values, caller_of(request).has_token
-        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), has_token))
+        data, values, wary = seen.value, self._values, caller_of(request).wary
+        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), wary))
         caller_of(request).check_room()
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
@@ -278,7 +278,7 @@ class Endpoints:
         by, default = (number_of(parameters.get(name, "0"), name) for name in ("increment", "default"))
         with _adding():
             value = await _written(self._aio.increment(key, by, default=default, timeout=timeout_of(parameters)))
-        body, content_type = body_of(value, caller_of(request).has_token)
+        body, content_type = body_of(value, caller_of(request).wary)
         return Response(body, headers={"Content-Type": content_type})
 
     async def transaction(self, request: Request) -> Response:

@@ -331,7 +331,7 @@ BYTES = "application/octet-stream"
 JSON = "application/json"
 
 MAX_BITS = 2**19
-"""The size of the largest int that is sent to a token's holder. Converting it to digits takes some milliseconds."""
+"""The size of the largest int that is sent if there are tokens. Converting it to digits takes some milliseconds."""
 
 
 def is_json(parameters: dict[str, str]) -> bool:
@@ -360,12 +360,12 @@ def value_of(body: bytes, content_type: str) -> str | bytes:
         return body
 
 
-def json_of(value: Any, has_token: bool) -> str:
-    """Like `to_json`, but refuse an int of more than `MAX_BITS` bits if the caller has an access token."""
-    return to_json(value, MAX_BITS if has_token else None)
+def json_of(value: Any, wary: bool) -> str:
+    """Like `to_json`, but refuse an int of more than `MAX_BITS` bits if `wary` is set (see `Caller.wary`)."""
+    return to_json(value, MAX_BITS if wary else None)
 
 
-def body_of(value: Any, has_token: bool) -> tuple[bytes, str]:
+def body_of(value: Any, wary: bool) -> tuple[bytes, str]:
     """Return the response body for a value, and its content type. Raises `Problem` if the value is neither text nor
     bytes, and JSON can't represent it."""
     if type(value) is str:
@@ -376,7 +376,7 @@ def body_of(value: Any, has_token: bool) -> tuple[bytes, str]:
     if isinstance(value, bytes | bytearray):
         return bytes(value), BYTES
     try:
-        return json_of(value, has_token).encode(), JSON
+        return json_of(value, wary).encode(), JSON
     except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
         raise Problem(
             "not-representable", f"JSON can't represent this {type(value).__name__}: {error}; read it with Python"

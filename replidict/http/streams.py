@@ -137,7 +137,7 @@ class Watches:
             if change is not None:
                 caller.check_room()
                 stored = (data for event in change.events for data in (event.value, event.previous) if data is not None)
-                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.has_token))
+                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.wary))
                 caller.check_room()
                 return f"id: {change.revision}\ndata: {data}\n\n"
             if (seconds := deadline - time.monotonic()) <= 0:
@@ -166,31 +166,29 @@ class Watches:
             yield ": this node has stopped\n\n"
 
 
-def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], has_token: bool) -> str:
+def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], wary: bool) -> str:
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            fields["value"] = _shown(event.value, decode, has_token, fields)
-        fields["previous"] = _shown(event.previous, decode, has_token, fields)
+            fields["value"] = _shown(event.value, decode, wary, fields)
+        fields["previous"] = _shown(event.previous, decode, wary, fields)
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(
-    data: bytes | None, decode: Callable[[object, bytes], Any], has_token: bool, fields: dict[str, object]
-) -> Json:
-    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. For a
-    caller without an access token, a `DecodingError` is raised instead, which ends the stream as in release 0.4.0."""
+def _shown(data: bytes | None, decode: Callable[[object, bytes], Any], wary: bool, fields: dict[str, object]) -> Json:
+    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. Unless
+    `wary` is set, a `DecodingError` is raised instead, which ends the stream."""
     try:
         value = None if data is None else decode(fields["key"], data)
     except DecodingError as error:
-        if not has_token:
+        if not wary:
             raise
         fields["unshown"] = str(error)
         return Json("null")
     try:
-        return Json(json_of(value, has_token))
+        return Json(json_of(value, wary))
     except (TypeError, ValueError, RecursionError, NotImplementedError):
         fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")

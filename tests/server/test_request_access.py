@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from replidict import AccessDenied, EncodingError, ReplidictError
+from replidict import AccessDenied, EncodingError, ReplicatedDict, ReplidictError
 from replidict.client import Client
 from replidict.copy.calls import Prepared
 from replidict.copy.waiting import Waiter, acting_for, run
@@ -159,9 +159,11 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     assert not built
 
 
-def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch):
-    """A large value is converted in a thread. A huge int would take long even there, so a token doesn't get it."""
+@pytest.mark.parametrize("with_access_token", [True, False])
+def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch, with_access_token):
+    """A large value is converted in a thread. A huge int would hold the GIL even there, so nobody gets it."""
     node, token = both
+    token = token if with_access_token else PORT_TOKEN
     node.update({"app/large": [*range(10_000)], "app/huge": [2**600_000]})
     threads, convert, headers = [], requests.to_json, {"Authorization": f"Bearer {token}"}
     monkeypatch.setattr(
@@ -174,35 +176,37 @@ def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch):
     assert threads and all("converting" in name for name in threads)
 
 
-def test_the_limits_on_values_apply_only_to_tokens(both):
-    """Other callers get an int of any size, and wait for their turn however many want a large value."""
-    node, _ = both
-    node["huge"] = 2**600_000
-    calls = [("GET", "/kv/huge"), ("POST", "/kv/huge?increment=1")]
-    with serving(node) as (port, _):
-        assert [request(port, method, path)[0] for method, path in calls] == [200, 200]
+def store_what_nobody_can_decode(node):
+    run(copy_of(node), Waiter.write, Prepared(cmd.Put(KEY, b"\xd4\x63\x00"), 20), 60.0)
+
+
+@pytest.mark.parametrize("with_access_token", [True, False])
+def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both, with_access_token):
+    """If it ended the stream, the client would reconnect and meet the same value again."""
+    node, token = both
+    token = token if with_access_token else PORT_TOKEN
+    with serving(node, token=PORT_TOKEN) as (port, _), EventSource(port, token=token) as watch:
+        store_what_nobody_can_decode(node)
+        assert "can't be decoded" in watch.message()["events"][0]["unshown"]
+        node["app/key"] = 1
+        assert watch.message()["events"][0]["value"] == 1
+
+
+def test_a_cluster_without_tokens_serves_values_as_it_always_has(tmp_path):
+    """Callers get an int of any size, and wait for their turn however many want a large value. A value that can't be
+    decoded ends a watch."""
 
     async def convert_many():
         with closing(StoredValues(node)) as values:
             return await asyncio.gather(*(values.convert([bytes(20_000)], int) for _ in range(600)))
 
-    assert asyncio.run(convert_many()) == [0] * 600
-
-
-def test_http_watches_and_a_value_that_nobody_can_decode(both):
-    """A token's watch gets past it. That of another caller ends with an error, as in release 0.4.0."""
-    node, token = both
-    with (
-        serving(node, token=PORT_TOKEN) as (port, _),
-        EventSource(port, token=token) as watch,
-    ):
-        before = node.revision
-        run(copy_of(node), Waiter.write, Prepared(cmd.Put(KEY, b"\xd4\x63\x00"), 20), 60.0)
-        assert "can't be decoded" in watch.message()["events"][0]["unshown"]
-        node["app/key"] = 1
-        assert watch.message()["events"][0]["value"] == 1
-        with EventSource(port, last_id=str(before), token=PORT_TOKEN) as other:
-            name, text = other.event()
+    with ReplicatedDict(tmp_path) as node, serving(node) as (port, _):
+        node["huge"] = 2**600_000
+        assert [request(port, "GET", "/kv/huge")[0], request(port, "POST", "/kv/huge?increment=1")[0]] == [200, 200]
+        assert asyncio.run(convert_many()) == [0] * 600
+        with EventSource(port) as watch:
+            store_what_nobody_can_decode(node)
+            name, text = watch.event()
             assert name == "error" and "can't be decoded" in text
 
 
