@@ -672,6 +672,7 @@ def operations_of(
 
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
     node.prefixes, node.access, node.copies = None, None, lambda key: True
+    node.proposals = SimpleNamespace(has_token=False)
     operations = Operations[str, int](node, Keyspace(node, options), ValueCodec(codec, options))
     waiter = SimpleNamespace(copy=node, write=write)
     names = ("update", "pop", "popitem", "increment", "compare_and_set", "delete_many")
