@@ -179,10 +179,10 @@ class CoordinationState:
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
         """Apply `EndLeases`."""
-        known = [lease for lease in dict.fromkeys(op.leases) if lease in self.leases.open]
+        known = dict.fromkeys(lease for lease in paced(op.leases) if lease in self.leases.open)
         if known and self._budget <= 0:
             return None
-        leases, split, is_last = self._fitting(known)
+        leases, split, is_last = self._fitting(paced(known))
         self._budget -= sum(map(self._size, leases + split))
         keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self.limit)]
         self._end(Piece(keys, leases, self._first_requests(split), [], is_last), "delete")

@@ -346,3 +346,26 @@ def test_random_operations(seed):
             session.machine.take_changes()
         assert machines[0].digest() == sessions[2].machine.digest()
     assert outside(machines[0]) == before and machines[0].revision > 100
+
+
+@pytest.mark.parametrize("last", [cmd.RenewLeases, cmd.EndLeases, lambda leases: acquire("own/lock", 1, leases[0])])
+def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, monkeypatch, last):
+    """A token can choose ids that share slots in a hash table, so that each lookup passes thousands of others."""
+    monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 0)  # so that the token's requests are counted
+    session, leases, stretches = Session(machine), [*range(1, 6001)], [set()]
+    session(*(cmd.OpenLease(lease, 60_000) for lease in leases))
+
+    class Noting(dict):
+        def __contains__(self, lease):
+            stretches[-1].add(lease)
+            return super().__contains__(lease)
+
+        def get(self, lease, default=None):
+            return self[lease] if lease in self else default  # noqa: SIM401 -- this is `get`
+
+    coordination = machine.coordination
+    coordination.leases.open, coordination.locks._of_lease = Noting(coordination.leases.open), Noting()
+    context = copy_context()
+    context.run(on_long_work.set, lambda: stretches.append(set()))
+    context.run(session, last(leases))
+    assert len(set().union(*stretches)) == 6000 and max(map(len, stretches)) <= 2001

@@ -7,6 +7,8 @@ Rules:
    and requests of others don't exist, except that their numbers are taken.
 3. Whatever a token can make the state keep, besides keys and values, has a limit. Every node must use the same limits,
    so changing one needs a new feature level.
+4. A token chooses the ids of its leases and requests, so it can make each lookup pass thousands of others in a hash
+   table. Loops over its ids are therefore `paced`.
 """
 
 from __future__ import annotations
@@ -261,7 +263,7 @@ class TokenGuard:
         ) // 10:
             return total
         leases = self._coordination.leases.of_token.get(self.token.id, ())
-        return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in leases)
+        return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in paced(leases))
 
     @cached_property
     def _series(self) -> int:
@@ -271,7 +273,7 @@ class TokenGuard:
     def _narrowed(self, operation: Any) -> Any:
         """Remove the leases of others from an operation, and the keys that the token may not read from its ranges."""
         if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
-            return replace(operation, leases=[*filter(self._owns, dict.fromkeys(operation.leases))])
+            return replace(operation, leases=[*dict.fromkeys(filter(self._owns, paced(operation.leases)))])
         if isinstance(operation, cmd.Fenced):
             return replace(operation, operation=self._narrowed(operation.operation))
         if isinstance(operation, cmd.TransactUnder) and operation.read_at != self._keys.revision:
