@@ -16,7 +16,7 @@ Rules:
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -199,8 +199,9 @@ class Report(_AttachMessage, frozen=True, tag=7):
 
     watchers: int
     """The number of open watches."""
-    times: dict[int, int]
-    """A histogram of the process's write durations (see `Statistics.times`)."""
+    times: Annotated[dict[int, int], msgspec.Meta(max_length=2000)]
+    """A histogram of the process's write durations (see `Statistics.times`). Its length is checked before it is
+    decoded, because many keys that collide would take seconds."""
     applied: int
     """The index of the last log entry that the process's copy includes."""
 

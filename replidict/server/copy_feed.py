@@ -38,6 +38,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.peer_messages import TransferTo
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import paced
 from replidict.runtime.threads import Workers
 from replidict.security import member_of
 from replidict.server.effect_feed import EffectFeed, EffectFeeds
@@ -242,7 +243,7 @@ class CopyFeed(ABC, Generic[Served]):
         leases = request.leases
         operation: cmd.Operation = cmd.RenewLeases(leases)
         if token is not None:
-            leases = [lease for lease in dict.fromkeys(leases) if coordination.leases.owner(lease) == token.id]
+            leases = [*{lease: None for lease in paced(leases) if coordination.leases.owner(lease) == token.id}]
             operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
 
         def answered() -> None:

@@ -199,8 +199,8 @@ class TokenFeed(EffectFeed):
     @override
     def cancel(self, numbers: Iterable[int]) -> None:
         numbers = [*numbers]
-        super().cancel(numbers)
-        for number in numbers:
+        super().cancel(paced(numbers))
+        for number in paced(numbers):
             self._refund(number)
 
     @override

@@ -18,6 +18,10 @@ MESSAGE_PARTS, QUERY_PARTS = 200_000, 4 * QUERY_KEYS_MAX
 """How many scalars and containers a message or the command in it may have, and how many a query. Each takes memory and
 time when it is decoded, however short it is."""
 
+IDS_MAX = 12_000
+"""How many leases, requests, or watches and pins one message may name. The sender chooses their ids, and the time to
+put ids that collide into a hash table grows with the square of their number."""
+
 _check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 MESSAGES: dict[type, Touch | None] = {
@@ -47,6 +51,8 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     """Raise `AccessDenied` if a token may not send this message, or `WireError` if it is invalid."""
     if size > MESSAGE_BYTES and not isinstance(message, msg.Forward | msg.AskQuery):
         raise WireError("protocol", f"a message of {size:,} bytes is too large")
+    if _count_ids(message) > IDS_MAX:
+        raise WireError("protocol", f"a message names more than {IDS_MAX:,} leases, requests or watches")
     if isinstance(message, msg.Forward):
         check_parts(message.command)
     if isinstance(message, msg.Connect) and message.subscribe is None:
@@ -54,6 +60,15 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))
     if touch is not None:
         access.check(touch)
+
+
+def _count_ids(message: msg.FromConnected | None) -> int:
+    """Return the largest number of ids of one kind in a message."""
+    if isinstance(message, msg.Connect):
+        return _count_ids(message.subscribe)
+    if isinstance(message, msg.Subscribe):
+        return max(len(message.leases), len(message.requests), len(message.watches) + len(message.pins))
+    return len(message.leases) if isinstance(message, msg.Renew) else 0
 
 
 def is_value(data: bytes) -> bool:

@@ -261,6 +261,10 @@ TOO_MUCH = {
     "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (guard.BATCH_WORK + 1))),
     "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
     "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
+    "durations": lambda: msg.Report(0, dict.fromkeys(range(5000), 1), 0),
+    "leases to renew": lambda: msg.Renew(0.0, [*range(1, 15_000)]),
+    "leases to follow": lambda: msg.Subscribe([], [], [], [*range(1, 15_000)]),
+    "requests to follow": lambda: msg.Subscribe([], [], [], [], [(n, None) for n in range(1, 15_000)]),
 }
 
 
