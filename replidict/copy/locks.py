@@ -37,8 +37,9 @@ from replidict.copy.interfaces import Consensus
 from replidict.copy.key_ranges import PAUSES
 from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
 from replidict.copy.proposals import Proposals, Write, result_of
-from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError
+from replidict.errors import AccessDenied, LeaseLost, LockLost, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
+from replidict.machine.access.guard import REQUESTS_MAX
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Seconds
@@ -289,6 +290,10 @@ class LockRequests:
     def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool, later: bool = False) -> None:
         """Send a request. If the lock is held, `wait` says whether to queue for it. For `later`, see
         `Proposals.submit`. If the node has stopped, raises the error that stopped it."""
+        if self._proposals.has_token and len(self._requests) >= REQUESTS_MAX:  # or it could not reconnect with them all
+            raise AccessDenied(
+                f"this process holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum for its token"
+            )
         self._requests[request.number] = request
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))

@@ -12,6 +12,8 @@ Rules:
    disconnected. Nothing is given back to the allowance until the process has read the answer.
 5. A full connection may hold several large values. So while a token has `BACKLOGS_MAX` of them, its other processes get
    no effects. Those that have been full for `STALLED` seconds are then disconnected.
+6. The process chooses the ids of its leases and requests, and can make them collide in a hash table. So it may add at
+   most `IDS_MAX` between two updates, besides those of its first subscription.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import paced
 from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
-from replidict.server.token_holders import QUERY_PARTS, is_value
+from replidict.server.token_holders import IDS_MAX, QUERY_PARTS, is_value
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
@@ -99,6 +101,7 @@ class TokenFeed(EffectFeed):
         self._options = feeds.node.engine.state.options
         self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
         self._has_subscribed = False
+        self._new_ids = 0  # since the last update (rule 6)
         self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
         self._next_alias = count(-1, -1).__next__
 
@@ -117,6 +120,12 @@ class TokenFeed(EffectFeed):
         if self._allowance.used + size > ALLOWANCE_BYTES:
             raise self._too_much(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
         self._charge(name, size)
+
+    def _count_ids(self, more: int) -> None:
+        """Enforce rule 6."""
+        self._new_ids += more
+        if self._new_ids > IDS_MAX:
+            raise self._too_much("a process asks for leases, locks or jobs without waiting for the answers")
 
     def _too_much(self, why: str) -> WireError:
         text = f"the token {self._access.name!r} has exceeded a limit: {why}"
@@ -158,6 +167,8 @@ class TokenFeed(EffectFeed):
         numbers = [*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)]
         if len({*numbers}) < len(numbers):
             raise ValueError("two watches or pins have the same number")
+        if self._has_subscribed:
+            self._count_ids(len(wanted.leases) + len(wanted.requests))
         self.cancel(numbers)
         keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
         if count_keys(keys) > QUERY_KEYS_MAX:
@@ -225,6 +236,7 @@ class TokenFeed(EffectFeed):
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None
+            self._count_ids(sum(isinstance(op, cmd.OpenLease | cmd.Acquire | cmd.TakeJob) for op in command.operations))
             operations = [*map(self._screened, paced(command.operations))]
             kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
             name = command.session, command.sequence
@@ -275,7 +287,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def _begin_update(self) -> Stream:
-        answered = [*self._quick, *self._ready()]
+        answered, self._new_ids = [*self._quick, *self._ready()], 0
         update = super()._begin_update()
         self._charge("sending", sum(map(self._refund, ["next", *answered])))
         self._refund("followed")

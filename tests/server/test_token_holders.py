@@ -276,6 +276,30 @@ def test_a_message_that_would_hold_up_the_node_ends_the_connection(node, token, 
         assert holder.ask(q.NOTHING_BUT_ORDER) is None
 
 
+@pytest.mark.parametrize("by_writing", [True, False])
+def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_writing):
+    """The node keeps them in hash tables until the process has read the next update."""
+    monkeypatch.setattr(token_feed, "IDS_MAX", 3)
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        for first in (1, 4):
+            assert holder.write(*(cmd.OpenLease(first + n, 600_000) for n in range(3))) == [True] * 3
+        leases = [7, 8, 9, 10]
+        batch = cmd.Batch(holder.session, 3, 0, [cmd.OpenLease(lease, 600_000) for lease in leases])
+        holder.send(msg.Forward(cmd.encode(batch)) if by_writing else msg.Subscribe([], [], [], leases))
+        assert holder.ask(q.NOTHING_BUT_ORDER) is None
+
+
+def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkeypatch):
+    """Otherwise it could have more pending requests than a node lets it name when it reconnects."""
+    monkeypatch.setattr("replidict.copy.locks.REQUESTS_MAX", 2)
+    with connect(node, token) as d, d.lock("own/a"):
+        with d.lock("own/b"), pytest.raises(AccessDenied, match="holds or awaits 2 locks and jobs"):
+            d.lock("own/c").acquire()
+        with d.lock("own/c"):
+            pass
+
+
 @pytest.mark.parametrize("part", [1, -1, 300, 2**40, 1.5, None, "x" * 9, "x" * 300, bytes(9), 2**70, [], {}])
 def test_parts_are_counted_without_decoding(part):
     """A container counts as one part, besides its elements."""
