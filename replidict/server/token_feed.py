@@ -236,10 +236,12 @@ class TokenFeed(EffectFeed):
                 raise WireError("protocol", "it has sent an invalid batch")
             if not self._owns_session(command):
                 return None
-            self._count_ids(sum(isinstance(op, cmd.OpenLease | cmd.Acquire | cmd.TakeJob) for op in command.operations))
+            name = command.session, command.sequence
+            if name not in self._sent:  # a resent batch adds no ids
+                adding = cmd.OpenLease, cmd.Acquire, cmd.TakeJob
+                self._count_ids(sum(isinstance(operation, adding) for operation in command.operations))
             operations = [*map(self._screened, paced(command.operations))]
             kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
-            name = command.session, command.sequence
             command = kind(*name, command.acknowledged, operations)
         self._ask_for(name, ITEM_BYTES + len(encoded))
         return super().accept(command, cmd.encode(command))

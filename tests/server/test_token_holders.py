@@ -290,6 +290,18 @@ def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_wri
         assert holder.ask(q.NOTHING_BUT_ORDER) is None
 
 
+def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
+    """A program resends its batches whenever the leader changes. This one stays pending, because it follows a gap."""
+    monkeypatch.setattr(token_feed, "IDS_MAX", 3)
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        batch = cmd.Batch(holder.session, 2, 0, [cmd.OpenLease(lease, 600_000) for lease in (1, 2)])
+        with standing_still(node):
+            for _ in range(3):
+                holder.send(msg.Forward(cmd.encode(batch)))
+        assert holder.ask(q.NOTHING_BUT_ORDER) is not None
+
+
 def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkeypatch):
     """Otherwise it could have more pending requests than a node lets it name when it reconnects."""
     monkeypatch.setattr("replidict.copy.locks.REQUESTS_MAX", 2)
