@@ -31,6 +31,7 @@ from replidict.copy import effects as fx
 from replidict.copy.queries import pack_text
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import AccessDenied, ReplidictError, StorageError
+from replidict.machine.access.guard import LEASES_MAX
 from replidict.machine.access.rights import Access
 from replidict.machine.codec import Codec
 from replidict.machine.equality import canonical_key, canonical_keys
@@ -170,7 +171,10 @@ class PartialCopy(RemoteCopy):
         self._new_pins.clear()
         prefixes = [*map(pack_text, self.prefixes)]
         pins = self._pin([*self._pins])
-        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*self.leases.held], self.locks.open)
+        # A token may name only so many leases. The granted ones come first, and the node learns of the pending ones
+        # from the batches that request them.
+        leases = self.leases.held[: LEASES_MAX if self.proposals.has_token else None]
+        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*leases], self.locks.open)
 
     @override
     def before_sending(self) -> None:

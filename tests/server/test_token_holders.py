@@ -302,6 +302,22 @@ def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
         assert holder.ask(q.NOTHING_BUT_ORDER) is not None
 
 
+def test_a_program_reconnects_however_many_leases_it_has_asked_for(node, token, tmp_path, monkeypatch):
+    """It keeps the lease that it had, and is told of each new one that is granted."""
+    monkeypatch.setattr("replidict.server.token_holders.IDS_MAX", 3)
+    monkeypatch.setattr("replidict.remote.partial_copy.LEASES_MAX", 2)
+    address = node.status().address
+    with connect(node, token) as d:
+        first = d.lease(600)
+        node.close()
+        asked = [copy_of(d).leases.ask(600)[0] for _ in range(5)]
+        with ReplicatedDict(tmp_path / "node", address=address, secret=SECRET, options=QUICK):
+            wait_until(lambda: all(lease.granted for lease in asked), "the leases are granted")
+            d.barrier()
+            assert not any(lease.lost.is_set() for lease in (first, *asked))
+            d.close()
+
+
 def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkeypatch):
     """Otherwise it could have more pending requests than a node lets it name when it reconnects."""
     monkeypatch.setattr("replidict.copy.locks.REQUESTS_MAX", 2)
