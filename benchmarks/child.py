@@ -75,10 +75,6 @@ class Jobs:
     def status(self) -> dict[str, Any]:
         return {**self._store.status(), "rss": resident_bytes()}
 
-    def node_process(self) -> int:
-        store: Any = self._store  # only replidict has one
-        return int(store.node_process())
-
     def connect_more(self, *, addresses: list[str], total: int, copy: bool = True) -> None:
         """Connect to these nodes in turn, until this process has `total` clients."""
         while len(self._clients) < total:

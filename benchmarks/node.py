@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import asdict
-from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -14,7 +13,6 @@ from typing_extensions import override
 from benchmarks.measured_system import Value
 from replidict import TLS, Lock, Options, ReplicatedDict, Transaction
 from replidict.api.internals import let_attach
-from replidict.transport import unix
 
 
 def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
@@ -52,11 +50,6 @@ class Replidict:
 
     def strong_get(self, key: str) -> object:
         return self.dict.get(key, linearizable=True)
-
-    def node_process(self) -> int:
-        """Return the id of the process that runs the node of a shared dict."""
-        with unix.call(Path(self.dict._runner.path)) as sock:
-            return unix.peer_of(sock)[1] or 0
 
     def follow(self, key: str) -> Iterator[bytes]:
         """Yield the values that are set under a key from now on. The first one is empty and says that the watch has

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -145,7 +146,19 @@ class Program:
         self._popen.wait()
 
 
+def kill_process(pid: int) -> None:
+    """Kill a process that is not a child of this one with SIGKILL, and wait until it has ended."""
+    with suppress(ProcessLookupError, FileNotFoundError):  # it has ended, and was reaped
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: _stat(pid)[0] == "Z", f"process {pid} has ended")
+
+
 def cpu_seconds(pid: int) -> float:
     """Return the CPU time that all threads of the process have used, in user and system mode."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    fields = _stat(pid)
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def _stat(pid: int) -> list[str]:
+    """Return the fields of `/proc/PID/stat`, from the state on."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

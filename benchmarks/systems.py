@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,8 +14,9 @@ from typing import Any
 from typing_extensions import override
 
 from benchmarks import etcd, hashicorp
-from benchmarks.processes import Child, Program, cpu_seconds, wait_until
+from benchmarks.processes import Child, Program, cpu_seconds, kill_process, wait_until
 from replidict.testing.cluster import free_addresses
+from replidict.transport import unix
 
 
 class Member(ABC):
@@ -51,7 +52,8 @@ class Member(ABC):
 
 
 class Embedded(Member):
-    """A node in the same process as its client: replidict, stock PySyncObj, diskcache, hashicorp/raft."""
+    """A node that its client starts: replidict, stock PySyncObj, diskcache, hashicorp/raft. It runs in the client's
+    process, except with `share=True`."""
 
     def __init__(self, kind: str, config: dict[str, Any], program: Path | None = None) -> None:
         self._kind, self._config, self._program = kind, config, program
@@ -59,7 +61,12 @@ class Embedded(Member):
     @property
     @override
     def node_pid(self) -> int:
-        return self.client.pid
+        if not self._config.get("share"):
+            return self.client.pid
+        with unix.call(Path(self._config["path"])) as sock:
+            _, pid = unix.peer_of(sock)
+        assert pid is not None, "Linux reports it"
+        return pid
 
     def beside(self, **more: Any) -> Child:
         """Start another process with the same arguments."""
@@ -71,9 +78,16 @@ class Embedded(Member):
 
     @override
     def kill(self) -> None:
-        if self._client is not None:
-            self._client.kill()
-            self._client = None
+        if self._client is None:
+            return
+        # A node with a process of its own would outlive the client, and still write to its directory.
+        node = None
+        with suppress(FileNotFoundError, ConnectionRefusedError):  # it is not running
+            node = self.node_pid if self._config.get("share") else None
+        self._client.kill()
+        self._client = None
+        if node is not None:
+            kill_process(node)
 
 
 class EtcdMember(Member):

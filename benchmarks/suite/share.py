@@ -85,7 +85,7 @@ def kills(settings: Settings, count: int) -> Measured:
                 for each in processes:
                     each.call("writes", threads=1, seconds=0.05)
                 time.sleep(random.uniform(0.1, 0.3))
-                node = int(other.call("node_process"))
+                node = member.node_pid
                 since = perf_counter()
                 os.kill(node, signal.SIGKILL)
                 waiting = [each.submit("first_write", since=since, timeout=TIMEOUT) for each in processes]

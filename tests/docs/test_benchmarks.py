@@ -19,6 +19,7 @@ from benchmarks.results import ANY, Result, Row, load, medians
 from benchmarks.suite import BENCHMARKS
 from benchmarks.suite.locks import between
 from benchmarks.systems import cluster
+from tests.support.share import is_alive, node_processes
 
 pytestmark = pytest.mark.slow
 
@@ -69,6 +70,14 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s \| n/a \| n/a \| [\d,.]+/s \|", text)
     assert "`python -m benchmarks writes --quick`, one round" in text and "Not measured yet" in text
     assert "writes: " in done.stdout
+
+
+def test_the_node_process_of_a_shared_dict_ends_before_its_directory_is_removed(tmp_path: Path) -> None:
+    with cluster(tmp_path, "replidict", 1, share=True) as running:
+        node = running.members[0].node_pid
+        assert node in node_processes(next(tmp_path.glob("*/n0")))
+    assert not is_alive(node)
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
