@@ -8,7 +8,7 @@ from benchmarks.results import Row
 from benchmarks.settings import Measured, Settings, complaints
 from benchmarks.suite.benchmark import Benchmark
 
-WITHOUT = "replidict, snapshot_retain=0"
+WITHOUT_HISTORY = "replidict, snapshot_retain=0"
 
 
 def measure(settings: Settings) -> Measured:
@@ -18,7 +18,7 @@ def measure(settings: Settings) -> Measured:
         settings.cluster(pinned=True) as default,
         settings.cluster(pinned=True, options={"snapshot_retain": 0}) as without,
     ):
-        clients = [("replidict", default.at("leader")), (WITHOUT, without.at("leader"))]
+        clients = [("replidict", default.at("leader")), (WITHOUT_HISTORY, without.at("leader"))]
         for threads in (1, 64):
             rates: dict[str, list[float]] = {name: [] for name, _ in clients}
             for _ in range(settings.pick(40, 1)):
@@ -32,5 +32,9 @@ def measure(settings: Settings) -> Measured:
 
 
 BENCHMARK = Benchmark(
-    "history", "The local history, on the leader of three nodes", measure, compare=("per s",), against=(WITHOUT,)
+    "history",
+    "The local history, on the leader of three nodes",
+    measure,
+    compare=("per s",),
+    against=(WITHOUT_HISTORY,),
 )

@@ -5,14 +5,17 @@ from __future__ import annotations
 from benchmarks.results import Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
+from benchmarks.suite.history import WITHOUT_HISTORY
 
 SIZES = {"1 KiB": 1024, "64 KiB": 64 * 1024, "1 MiB": 1024 * 1024}
 
 
 def measure(settings: Settings) -> Measured:
     seconds = settings.pick(1.0, 0.2)
-    for system in settings.with_peers("etcd", "stock"):
-        with settings.cluster(system) as cluster:
+    clusters = {system: settings.cluster(system) for system in settings.with_peers("etcd", "stock")}
+    clusters[WITHOUT_HISTORY] = settings.cluster(options={"snapshot_retain": 0})
+    for system, started in clusters.items():
+        with started as cluster:
             client = cluster.at("leader")
             for name, size in SIZES.items():
                 for threads in settings.pick((1, 16), (1,)):

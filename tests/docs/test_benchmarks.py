@@ -201,6 +201,7 @@ def test_the_page_shows_the_saved_results() -> None:
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
     published = {each.name for each in BENCHMARKS if each.by_default}
     assert {layout["benchmark"] for layout in page.TABLES.values()} == published <= saved.keys()
+    assert [name for name in published if saved[name]["failed"]] == []
 
 
 def test_a_cell_combines_the_rounds() -> None:
