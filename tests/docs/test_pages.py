@@ -39,6 +39,11 @@ def run_examples(text: str, name: str) -> None:
             assert matches, f"{name}:{line} printed:\n{printed.getvalue()}"
 
 
+def programs(text: str) -> list[str]:
+    """Return the blocks of a page that `run_examples` leaves out, because they need a process of their own."""
+    return re.findall(r"^```py\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
@@ -71,7 +76,7 @@ def test_python_blocks_are_found() -> None:
 def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
     """When the README's program is started on three machines as described, each prints what all have written."""
     page = (ROOT / "README.md").read_text()
-    [program] = re.findall(r"^```py\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    [program] = programs(page)
     commands = re.findall(r"^python node\.py (\S+) (\S+) (\S+) +# on", page, re.MULTILINE)
     addresses = dict(zip(sorted(commands[0]), free_addresses(3), strict=True))
     processes = []
@@ -94,6 +99,18 @@ def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
         for process in processes:
             process.kill()
             process.wait()
+
+
+def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path) -> None:
+    """The test only changes the schedule from every night to every second."""
+    program = programs((ROOT / "docs" / "schedules.md").read_text())[0].replace("0 3 * * *", "* * * * * *")
+    with subprocess.Popen([sys.executable, "-uc", program], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "Time to send the digest\n"
+        finally:
+            process.terminate()
+        process.communicate()
+    assert process.returncode == 0
 
 
 def test_readme_starts_with_the_two_commands() -> None:
