@@ -136,7 +136,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--without", choices=sorted(MUTANTS), metavar="MUTANT", help="run a mutant: see --mutants")
     parser.add_argument("--mutants", action="store_true", help="list the mutants, and what detects each")
     parser.add_argument("--lines", type=int, default=80, help="lines of trace to show of a failure")
-    parser.add_argument("--whole-trace", action="store_true", help="keep all lines of the trace")
+    parser.add_argument("--whole-trace", action="store_true", help="print the whole trace, even if the seed passes")
     options = parser.parse_args(arguments)
     if options.mutants:
         missing = False
@@ -155,6 +155,8 @@ def main(arguments: list[str] | None = None) -> int:
         if result.violation is not None:
             print(show(result, 1 << 60 if options.whole_trace else options.lines))
             break
+        if options.whole_trace:
+            print(*result.trace, sep="\n")
         if options.budget is not None and time.monotonic() - began > options.budget:
             break
     print(summary(results, time.monotonic() - began))

@@ -150,7 +150,7 @@ def simulate(
         except Violation as violation:
             result.violation = violation
         result.digest = cluster.trace.digest()
-        if result.violation is not None:
+        if result.violation is not None or keep_trace is None:
             result.trace = cluster.trace.lines()
         result.faults = nemesis.counts
         told = history.told

@@ -141,6 +141,11 @@ def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) ->
     assert "1 seeds" in capsys.readouterr().out
 
 
+def test_the_whole_trace_is_shown_for_a_seed_that_passes(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--seeds", "1", "--jobs", "1", "--seconds", "1", "--whole-trace"]) == 0
+    assert "RequestVote(" in capsys.readouterr().out
+
+
 def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
     """A leader that has not heard of its successor may be told that a follower has an entry, although the successor has
     replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
