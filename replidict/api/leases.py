@@ -44,8 +44,8 @@ class BaseLease(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lease has ended or may have ended.
 
-        If the cluster can't be reached, the event is set before the lease expires. If the node's disk stalls, the event
-        may be up to half a second late.
+        If the cluster can't be reached, the event is set before the lease expires. If the dict's own thread is held up,
+        for example by a stalled disk, the event may be up to half a second late.
         """
         return self._held.lost
 

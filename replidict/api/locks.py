@@ -73,8 +73,8 @@ class Held(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lock is lost or may have been lost.
 
-        If the cluster can't be reached, the event is set before the lock expires. If the node's disk stalls, the event
-        may be up to half a second late.
+        If the cluster can't be reached, the event is set before the lock expires. If the dict's own thread is held up,
+        for example by a stalled disk, the event may be up to half a second late.
         """
         return self._request.lost
 
