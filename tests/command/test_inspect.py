@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.command.disk import _WORDS, described
+from replidict.command.log_entries import _WORDS, described
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
