@@ -88,7 +88,7 @@ class Body:
     def _notice_write(self, copy: DictCopy, prepared: Prepared) -> None:
         """Remember if the body changes keys directly. Locks change none, and `put` and `append` warn by themselves."""
         operation = prepared.operation
-        changes_keys = operation.named_keys() or isinstance(operation, cmd.Clear | cmd.DeletePrefix)
+        changes_keys = operation.named_keys() or cmd.names_touched(operation, "prefix")
         if changes_keys and copy is self.state.copy and prepared is not NOTHING:
             self._bypassed = True
 

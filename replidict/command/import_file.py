@@ -27,7 +27,7 @@ from replidict.command.output import (
 )
 from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import weight_of
+from replidict.machine.access.work import weight_of
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import is_numbered

@@ -20,53 +20,6 @@ T = TypeVar("T")
 SHOWN = 3
 """At most this many writes are shown for each log entry, and at most this many keys for each write."""
 
-_WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
-    cmd.Acquire: "acquire {name} for {holder}",
-    cmd.Add: "add {key} = {value}",
-    cmd.AdoptEntries: "adopt the entries under {prefix}",
-    cmd.Append: "append to {prefix} {value}",
-    cmd.BreakLock: "break_lock {name} of token {token}",
-    cmd.CancelJob: "cancel job {number} of {prefix}",
-    cmd.Clear: "clear",
-    cmd.CloseSession: "close session {session}",
-    cmd.CompareAndSet: "compare_and_set {key} from {expected} = {value}",
-    cmd.CreateToken: "create the token {name}",
-    cmd.Delete: "delete {key}",
-    cmd.DeletePrefix: "clear {prefix}",
-    cmd.DestroyEntries: "destroy entries under {prefix}",
-    cmd.EndAttempt: "end the attempt of request {request}",
-    cmd.EndLeases: "end leases {leases}",
-    cmd.Expire: "expire {key} in {ttl_ms}",
-    cmd.FinishJob: "finish the job {key} of request {request}",
-    cmd.GiveBackJob: "give back the job of request {request}",
-    cmd.ImportJob: "import job {number} of {prefix}",
-    cmd.Increment: "increment {key} by {by}",
-    cmd.IncrementExpiring: "increment {key} by {by}, for {ttl_ms} if new",
-    cmd.OpenLease: "lease {lease} for {ttl_ms}",
-    cmd.PassJob: "pass on the job of request {request}",
-    cmd.Pop: "pop {key}",
-    cmd.PopItem: "popitem",
-    cmd.Put: "set {key} = {value}",
-    cmd.PutJob: "put into {prefix} {value}",
-    cmd.PutUniqueJob: "put into {prefix} {value} as {unique}",
-    cmd.RefusedWrite: "refused: {result}",
-    cmd.ReleaseLock: "release {name} of request {request}",
-    cmd.Remove: "pop {key} if at revision {revision}",
-    cmd.RenewLeases: "renew leases {leases}",
-    cmd.Replace: "replace {key} = {value} if at revision {revision}",
-    cmd.RetryJob: "retry job {number} of {prefix}",
-    cmd.RevokeToken: "revoke the token {name}",
-    cmd.Rewrite: "rewrite {key} = {value}",
-    cmd.SetDefault: "setdefault {key} = {value}",
-    cmd.SetJobError: "record the error of job {number} of {prefix}",
-    cmd.StartJob: "start the job of request {request}",
-    cmd.Take: "pop {key}",
-    cmd.TakeJob: "take a job of {prefix} for request {request}",
-    cmd.TakeJobAs: "take a job of {prefix} as worker {worker} for request {request}",
-    cmd.TakeLimitedJob: "take a job of {prefix} with limits for request {request}",
-}
-"""A format string for each operation. The placeholders are the operation's fields."""
-
 
 def described(command: bytes) -> str:
     """Describe the encoded command of a log entry in words."""
@@ -91,36 +44,28 @@ def described(command: bytes) -> str:
             return f"the cluster's clock shows {milliseconds / 1000:.3f} s"
 
 
-def _operation(operation: cmd.Operation | cmd.Write) -> str:
+def _operation(operation: cmd.Part) -> str:
+    fields = msgspec.structs.asdict(operation)
+    words = operation.traits.words.format_map({name: _field(name, value) for name, value in fields.items()})
     match operation:
-        case cmd.Update(items=items):
-            return "update " + _some(items, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
         case cmd.Remove(last=True):
             return f"popitem {_field('key', operation.key)} if at revision {operation.revision}"
         case cmd.Take(key=None):
             return "popitem"
         case cmd.Expire(ttl_ms=None):
             return f"expire {_field('key', operation.key)} never"
-        case cmd.Expiring(operation=inner, ttl_ms=ttl_ms, lease=lease):
+        case cmd.Expiring(ttl_ms=ttl_ms, lease=lease):
             for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
-            return _operation(inner) + for_how_long + ("" if lease is None else f" with lease {lease}")
-        case cmd.AsToken(operation=acted):
-            return f"{_operation(acted)} for a token"
-        case cmd.Enqueue(operation=entry):
-            return _operation(entry)
-        case cmd.Fenced(name=name, token=token, operation=inner):
-            return f"{_operation(inner)} if {literal(name)} is held with token {token}"
-        case cmd.Transact(checks=checks, writes=writes, whole=whole):
+            return words + for_how_long + ("" if lease is None else f" with lease {lease}")
+        case cmd.Transact(checks=checks, whole=whole):
             seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
             seen += [] if whole is None else [f"all at revision {whole}"]
             for keys, count, newest in operation.ranges if isinstance(operation, cmd.TransactUnder) else ():
                 bounds = f" from {literal(keys.first)}" if keys.first else ""
                 bounds += "" if keys.behind is None else f" before {literal(keys.behind)}"
                 seen.append(f"{count} keys under {literal(keys.prefix)}{bounds} up to revision {newest}")
-            condition = f" if {_some(seen, str)}" if seen else ""
-            return f"transaction: {_some(writes, _operation) or 'no writes'}{condition}"
-    fields = msgspec.structs.asdict(operation)
-    return _WORDS[type(operation)].format_map({name: _field(name, value) for name, value in fields.items()})
+            return f"{words} if {_some(seen, str)}" if seen else words
+    return words
 
 
 def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
@@ -130,6 +75,12 @@ def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") ->
 
 def _field(name: str, value: Any) -> str:
     """Describe the value of the field `name` of an operation."""
+    if name == "operation":
+        return _operation(value)
+    if name == "writes":
+        return _some(value, _operation) or "no writes"
+    if name == "items":
+        return _some(value, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
     if isinstance(value, bytes):
         try:
             return shortened(literal((decode_key if name == "key" else DEFAULT_CODEC.decode)(value)), 40)
@@ -137,4 +88,4 @@ def _field(name: str, value: Any) -> str:
             return shortened(repr(value), 40)
     if isinstance(value, list):
         return _some(value, str)
-    return f"{value / 1000:g} s" if name == "ttl_ms" else shortened(literal(value))
+    return f"{value / 1000:g} s" if name == "ttl_ms" and value is not None else shortened(literal(value))

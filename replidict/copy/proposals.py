@@ -50,7 +50,7 @@ from replidict.errors import (
     raise_copy,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, TOO_MUCH_WORK, work_of
+from replidict.machine.access.work import BATCH_WORK, TOO_MUCH_WORK, work_of
 from replidict.machine.codec import LABEL, LARGE, encode_large
 from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened

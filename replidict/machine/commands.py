@@ -6,22 +6,27 @@ Rules:
 2. Tags are never reused. Fields are only added at the end, with a default, so that old logs stay readable.
 3. `decode` raises `ValueError` for commands of later releases. Any other error, such as `MemoryError`, is a problem
    with this machine, not with the command.
-4. Each operation declares its feature level. Once a level is released, its commands and operations never change: see
-   `tests/compat/test_released_commands.py`.
+4. Each operation declares its feature level and its traits. Once a level is released, its commands and operations
+   never change: see `tests/compat/test_released_commands.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import msgspec
 from typing_extensions import override
 
 from replidict.autopilot_state import AutopilotState
 from replidict.errors import StorageError
+from replidict.machine.access import touches
+from replidict.machine.access.rights import Touch
+from replidict.machine.access.traits import Traits
+from replidict.machine.access.work import BATCH_WORK, PLAIN_WORK, SCAN_WORK, count_keys, work_of
 from replidict.machine.key_range import KeyRange
+from replidict.runtime.long_work import paced
 
 
 class _Operation(msgspec.Struct, frozen=True, array_like=True):
@@ -29,6 +34,9 @@ class _Operation(msgspec.Struct, frozen=True, array_like=True):
 
     level: ClassVar[int]
     """The feature level that the cluster must have reached before this operation is proposed."""
+
+    traits: ClassVar[Traits]
+    """What the operation touches, opens and costs. Each subclass has a record of its own."""
 
     def needed_level(self) -> int:
         """Return the highest `level` of this operation and of the operations that it contains."""
@@ -59,12 +67,12 @@ class _KeyOperation(_Operation, frozen=True):
 
 
 class _Wrapper(_Operation, frozen=True):
-    """An operation that performs another one if a condition is met. A subclass declares the field `operation`."""
+    """An operation that performs another one. A subclass declares the field `operation`."""
 
     if TYPE_CHECKING:  # a field here would come first in the encoding
 
         @property
-        def operation(self) -> _Operation: ...
+        def operation(self) -> Part: ...
 
     @override
     def needed_level(self) -> int:
@@ -83,10 +91,15 @@ class _Wrapper(_Operation, frozen=True):
         return self.operation.named_keys()
 
 
+def _value(op: Any) -> Sequence[bytes]:
+    return (op.value,)
+
+
 class Put(_KeyOperation, frozen=True, tag=1):
     """Store a value. Returns the revision."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="set {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
     value: bytes
 
     @override
@@ -98,6 +111,7 @@ class Add(_KeyOperation, frozen=True, tag=2):
     """Store a value if the key is absent. Returns whether it was stored."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="add {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
     value: bytes
 
     @override
@@ -109,6 +123,9 @@ class SetDefault(_KeyOperation, frozen=True, tag=3):
     """Store a value if the key is absent. Returns the value that the key has afterwards."""
 
     level: ClassVar[int] = 1
+    traits = Traits(
+        words="setdefault {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value
+    )
     value: bytes
 
     @override
@@ -120,24 +137,35 @@ class Delete(_KeyOperation, frozen=True, tag=4):
     """Remove a key. Returns whether it was present."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="delete {key}", touches=touches.key, uses=(), opens=(), is_write=True)
 
 
 class Pop(_KeyOperation, frozen=True, tag=5):
     """Remove a key. Returns its value, or None if it was absent."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="pop {key}", touches=touches.key, uses=(), opens=(), is_write=True)
 
 
 class PopItem(_Operation, frozen=True, tag=6):
     """Remove the key that was inserted last. Returns [key, value], or None if the map is empty."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="popitem", touches=touches.whole_dict, uses=(), opens=(), is_write=True)
 
 
 class Update(_Operation, frozen=True, tag=7):
     """Store many values as one change. Returns the revision that they all get."""
 
     level: ClassVar[int] = 1
+    traits = Traits(
+        words="update {items}",
+        touches=touches.named_keys,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=lambda op: op.stored_values(),
+    )
     items: list[tuple[bytes, bytes]]
 
     @override
@@ -153,6 +181,7 @@ class Clear(_Operation, frozen=True, tag=8):
     """Remove everything. Returns how many keys there were."""
 
     level: ClassVar[int] = 1
+    traits = Traits(words="clear", touches=touches.whole_dict, uses=(), opens=(), is_write=True)
 
 
 class CompareAndSet(_KeyOperation, frozen=True, tag=9):
@@ -160,6 +189,15 @@ class CompareAndSet(_KeyOperation, frozen=True, tag=9):
     it was stored."""
 
     level: ClassVar[int] = 1
+    traits = Traits(
+        words="compare_and_set {key} from {expected} = {value}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("value", "expected"),
+        work=BATCH_WORK // 32,
+    )
     expected: bytes
     value: bytes
 
@@ -172,6 +210,14 @@ class Replace(_KeyOperation, frozen=True, tag=10):
     """Store a value if the current one has this revision. Returns whether it was stored."""
 
     level: ClassVar[int] = 1
+    traits = Traits(
+        words="replace {key} = {value} if at revision {revision}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=_value,
+    )
     value: bytes
     revision: int
 
@@ -187,6 +233,13 @@ class Remove(_KeyOperation, frozen=True, tag=40):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="pop {key} if at revision {revision}",
+        touches=lambda op: touches.whole_dict(op) if op.last else touches.key(op),
+        uses=(),
+        opens=(),
+        is_write=True,
+    )
     revision: int
     last: bool = False
 
@@ -199,6 +252,14 @@ class Take(_Operation, frozen=True, tag=41):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="pop {key}",
+        touches=lambda op: touches.whole_dict(op) if op.key is None else touches.key(op),
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=BATCH_WORK // 100,
+    )
     key: bytes | None = None
 
     @override
@@ -210,6 +271,14 @@ class DeletePrefix(_Operation, frozen=True, tag=42):
     """Remove all str keys that begin with a prefix, as one change. Returns how many there were."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="clear {prefix}",
+        touches=lambda op: [Touch("prefix", op.prefix)],
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=SCAN_WORK,
+    )
     prefix: str
 
 
@@ -221,6 +290,14 @@ class Increment(_KeyOperation, frozen=True, tag=31):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="increment {key} by {by}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
     by: bytes
     default: bytes
 
@@ -234,6 +311,14 @@ class IncrementExpiring(Increment, frozen=True, tag=43):
     expiry."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="increment {key} by {by}, for {ttl_ms} if new",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
     ttl_ms: int
 
     @override
@@ -245,6 +330,9 @@ class Rewrite(_KeyOperation, frozen=True, tag=32):
     """Store a value within a transaction, and keep the key's expiry."""
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="rewrite {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value
+    )
     value: bytes
 
     @override
@@ -257,6 +345,14 @@ class Append(_Operation, frozen=True, tag=44):
     the oldest ones are removed."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="append to {prefix} {value}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
     prefix: str
     value: bytes
     keep: int | None
@@ -271,6 +367,14 @@ class PutJob(_Operation, frozen=True, tag=45):
     available after `rest_ms` milliseconds."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="put into {prefix} {value}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
     prefix: str
     value: bytes
     priority: int
@@ -290,6 +394,14 @@ class PutUniqueJob(PutJob, frozen=True, tag=50):
     the number of that job."""
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="put into {prefix} {value} as {unique}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
     unique: str
 
 
@@ -302,6 +414,13 @@ class TakeJob(_Operation, frozen=True, tag=46):
     """
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="take a job of {prefix} for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
     prefix: str
     request: int
     lease: int
@@ -317,6 +436,13 @@ class TakeLimitedJob(TakeJob, frozen=True, tag=51):
     only reserved, and the worker must send `StartJob`."""
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="take a job of {prefix} with limits for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
     max_attempts: int
     limit_ms: int
 
@@ -333,6 +459,13 @@ class TakeJobAs(TakeLimitedJob, frozen=True, tag=94):
     """A `TakeJob` of a worker that has sent `PassJob` before, with the same random id `worker`. It may have limits."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="take a job of {prefix} as worker {worker} for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
     worker: int
 
     @override
@@ -348,6 +481,9 @@ class StartJob(_Operation, frozen=True, tag=52):
     """
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="start the job of request {request}", touches=touches.nothing, uses=("request",), opens=(), is_write=False
+    )
     request: int
     max_attempts: int
     limit_ms: int
@@ -363,6 +499,13 @@ class GiveBackJob(_Operation, frozen=True, tag=47):
     request held a job, False if it was still waiting, and None if there is no such request."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="give back the job of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+    )
     request: int
     rest_ms: int | None
 
@@ -375,6 +518,14 @@ class EndAttempt(GiveBackJob, frozen=True, tag=53):
     """A `GiveBackJob` that also says what becomes of the job."""
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="end the attempt of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+    )
     error: str | None = None
     """Why the attempt did not succeed, or None to keep the job's last error."""
     count: bool = True
@@ -388,6 +539,15 @@ class PassJob(GiveBackJob, frozen=True, tag=95):
     attempt. If there is none, this is an `EndAttempt` that counts."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="pass on the job of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+        work=BATCH_WORK // 32,
+    )
     error: str
     worker: int
 
@@ -397,6 +557,14 @@ class SetJobError(_Operation, frozen=True, tag=96):
     been taken again since it had this many `attempts`."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="record the error of job {number} of {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+    )
     prefix: str
     number: int
     attempts: int
@@ -407,6 +575,7 @@ class RetryJob(_Operation, frozen=True, tag=54):
     """Make a failed job wait again, without attempts or an error. Returns whether there was such a job."""
 
     level: ClassVar[int] = 4
+    traits = Traits(words="retry job {number} of {prefix}", touches=touches.entries, uses=(), opens=(), is_write=True)
     prefix: str
     number: int
 
@@ -415,6 +584,7 @@ class CancelJob(_Operation, frozen=True, tag=55):
     """Remove a job, whatever its state. Returns whether there was such a job."""
 
     level: ClassVar[int] = 4
+    traits = Traits(words="cancel job {number} of {prefix}", touches=touches.entries, uses=(), opens=(), is_write=True)
     prefix: str
     number: int
 
@@ -429,25 +599,26 @@ class DestroyEntries(_Operation, frozen=True, tag=56):
     """
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="destroy entries under {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=SCAN_WORK,
+    )
     prefix: str
     jobs: bool
     numbers: list[int]
     last: int | None
 
 
-class Enqueue(_Operation, frozen=True, tag=57):
+class Enqueue(_Wrapper, frozen=True, tag=57):
     """Add an entry to a stream or queue within a transaction, after the transaction's other writes."""
 
     level: ClassVar[int] = 4
+    traits = Traits(words="{operation}", touches=touches.nothing, uses=(), opens=(), is_write=False)
     operation: Append | PutJob | PutUniqueJob
-
-    @override
-    def needs_time(self) -> bool:
-        return self.operation.needs_time()
-
-    @override
-    def stored_values(self) -> Sequence[bytes]:
-        return self.operation.stored_values()
 
 
 class ImportJob(_Operation, frozen=True, tag=58):
@@ -455,6 +626,9 @@ class ImportJob(_Operation, frozen=True, tag=58):
     entry already is a job."""
 
     level: ClassVar[int] = 4
+    traits = Traits(
+        words="import job {number} of {prefix}", touches=touches.entries, uses=(), opens=("series",), is_write=True
+    )
     prefix: str
     number: int
     priority: int
@@ -473,6 +647,13 @@ class FinishJob(_KeyOperation, frozen=True, tag=48):
     """Remove the key of a job. Refused with `LeaseLost` if this request does not hold the job."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="finish the job {key} of request {request}",
+        touches=touches.key,
+        uses=("request",),
+        opens=(),
+        is_write=True,
+    )
     request: int
 
 
@@ -481,10 +662,23 @@ class AdoptEntries(_Operation, frozen=True, tag=49):
     imported ones, become its entries. Does nothing if the prefix already has a stream or queue."""
 
     level: ClassVar[int] = 3
+    traits = Traits(
+        words="adopt the entries under {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=False,
+        work=SCAN_WORK,
+    )
     prefix: str
     jobs: bool
     empty_at: int = 0
     """A revision at which no key had this prefix, or 0 if unknown. Only keys added since then have to be searched."""
+
+
+def _work_of_transaction(op: Transact) -> int:
+    slow_writes = sum(type(write) not in (Put, Delete) for write in paced(op.writes))
+    return max(count_keys(op.named_keys()) + slow_writes, PLAIN_WORK)
 
 
 class Transact(_Operation, frozen=True, tag=30):
@@ -495,6 +689,14 @@ class Transact(_Operation, frozen=True, tag=30):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="transaction: {writes}",
+        touches=touches.checks,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=_work_of_transaction,
+    )
     checks: list[tuple[bytes, int | None]]
     """The keys that the transaction has read, each with the revision that it had then, or None if it was absent."""
     writes: list[Write]
@@ -524,19 +726,35 @@ class TransactUnder(Transact, frozen=True, kw_only=True, tag=59):
     list."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="transaction: {writes}",
+        touches=touches.checks,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=lambda op: max(_work_of_transaction(op), SCAN_WORK),
+    )
     ranges: list[tuple[KeyRange, int, int]]
     """Each range, with the number of its keys and the highest of their revisions when the transaction read them."""
     read_at: int
     """If the map still has this revision, the ranges need not be checked."""
 
 
-class Expiring(_Operation, frozen=True, tag=11):
+class Expiring(_Wrapper, frozen=True, tag=11):
     """A write that makes the key expire after `ttl_ms` milliseconds or when the lease ends, whichever comes first.
 
     Returns the result of the write. Refused with `LeaseLost` if the lease is not open.
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="{operation}",
+        touches=touches.nothing,
+        uses=("lease",),
+        opens=(),
+        is_write=False,
+        work=lambda op: work_of(op.operation),
+    )
     operation: Put | Add | CompareAndSet | Replace
     ttl_ms: int | None
     lease: int | None
@@ -544,14 +762,6 @@ class Expiring(_Operation, frozen=True, tag=11):
     @override
     def needs_time(self) -> bool:
         return self.ttl_ms is not None
-
-    @override
-    def stored_values(self) -> Sequence[bytes]:
-        return self.operation.stored_values()
-
-    @override
-    def named_keys(self) -> Sequence[bytes]:
-        return self.operation.named_keys()
 
 
 KeyWrite: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
@@ -565,6 +775,14 @@ class Fenced(_Wrapper, frozen=True, tag=12):
     """A write that is refused with `LockLost` unless the lock `name` is still held with this token."""
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="{operation} if {name} is held with token {token}",
+        touches=lambda op: [Touch("lock", op.name, writes=False)],
+        uses=(),
+        opens=(),
+        is_write=False,
+        work=lambda op: work_of(op.operation),
+    )
     name: str
     token: int
     operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact | TransactUnder
@@ -574,6 +792,7 @@ class Expire(_KeyOperation, frozen=True, tag=13):
     """Set a key's time to live, or make the key permanent if `ttl_ms` is None. Returns whether the key is present."""
 
     level: ClassVar[int] = 2
+    traits = Traits(words="expire {key} in {ttl_ms}", touches=touches.key, uses=(), opens=(), is_write=True)
     ttl_ms: int | None
 
     @override
@@ -586,6 +805,9 @@ class OpenLease(_Operation, frozen=True, tag=14):
     the lease at random."""
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="lease {lease} for {ttl_ms}", touches=touches.nothing, uses=("lease",), opens=("lease",), is_write=False
+    )
     lease: int
     ttl_ms: int
 
@@ -598,6 +820,14 @@ class RenewLeases(_Operation, frozen=True, tag=15):
     """Renew each of these leases for its full ttl. Returns how many of them are still open."""
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="renew leases {leases}",
+        touches=touches.nothing,
+        uses=("leases",),
+        opens=(),
+        is_write=False,
+        work=lambda op: PLAIN_WORK + len(op.leases) // 2,
+    )
     leases: list[int]
 
     @override
@@ -612,6 +842,14 @@ class EndLeases(_Operation, frozen=True, tag=16):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="end leases {leases}",
+        touches=touches.nothing,
+        uses=("leases",),
+        opens=(),
+        is_write=False,
+        work=lambda op: PLAIN_WORK + len(op.leases) // 2,
+    )
     leases: list[int]
 
 
@@ -624,6 +862,13 @@ class Acquire(_Operation, frozen=True, tag=17):
     """
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="acquire {name} for {holder}",
+        touches=touches.lock,
+        uses=("request", "lease"),
+        opens=("request",),
+        is_write=False,
+    )
     name: str
     request: int
     lease: int
@@ -643,6 +888,9 @@ class ReleaseLock(_Operation, frozen=True, tag=18):
     None if there is no such request."""
 
     level: ClassVar[int] = 2
+    traits = Traits(
+        words="release {name} of request {request}", touches=touches.lock, uses=("request",), opens=(), is_write=False
+    )
     name: str
     request: int
 
@@ -651,6 +899,7 @@ class BreakLock(_Operation, frozen=True, tag=19):
     """Take a lock away from the holder with this token. Returns whether there was such a holder."""
 
     level: ClassVar[int] = 2
+    traits = Traits(words="break_lock {name} of token {token}", touches=touches.lock, uses=(), opens=(), is_write=False)
     name: str
     token: int
 
@@ -659,6 +908,9 @@ class CreateToken(_Operation, frozen=True, tag=70):
     """Add an access token, which expires after `ttl_ms` milliseconds. Returns False if its name or id is taken."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="create the token {name}", touches=touches.only_trusted("create tokens"), uses=(), opens=(), is_write=True
+    )
     name: str
     id: str
     verifier: bytes
@@ -675,6 +927,9 @@ class RevokeToken(_Operation, frozen=True, tag=71):
     """Remove an access token, and close its sessions. Returns whether there was such a token."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="revoke the token {name}", touches=touches.only_trusted("revoke tokens"), uses=(), opens=(), is_write=True
+    )
     name: str
 
     @override
@@ -686,13 +941,17 @@ class RefusedWrite(_Operation, frozen=True, tag=73):
     """Takes the place of an operation that a node has refused to a token's holder. Returns `result`."""
 
     level: ClassVar[int] = 5
+    traits = Traits(words="refused: {result}", touches=touches.nothing, uses=(), opens=(), is_write=False)
     result: str
 
 
 class CloseSession(_Operation, frozen=True, tag=64):
     """Forget a session and its results, because its process has ended. Result: whether it was open."""
 
-    level = 5
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="close session {session}", touches=touches.nothing, uses=("session",), opens=(), is_write=False
+    )
     session: int
 
 
@@ -752,15 +1011,58 @@ class AsToken(_Wrapper, frozen=True, tag=72):
     Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
 
     level: ClassVar[int] = 5
+    traits = Traits(
+        words="{operation} for a token",
+        touches=touches.only_trusted("act for a token"),
+        uses=(),
+        opens=(),
+        is_write=False,
+        # Each has a guard of its own, so nothing else limits their results and sums together.
+        work=lambda op: max(work_of(op.operation), BATCH_WORK // 64),
+    )
     token_id: str
     operation: OwnOperation
 
 
 Operation: TypeAlias = OwnOperation | AsToken
 
+Part: TypeAlias = Operation | Write
+"""An operation, or a write within a transaction."""
+
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 """The result of one operation. A str means that the operation was refused, and has the form
 "ErrorName: message"."""
+
+
+def parts_of(operation: Part) -> Iterator[Part]:
+    """Yield an operation, and all operations that it contains."""
+    yield operation
+    if isinstance(operation, Transact):
+        for write in paced(operation.writes):
+            yield from parts_of(write)
+    elif isinstance(operation, _Wrapper):
+        yield from parts_of(operation.operation)
+
+
+def names_touched(part: Part, *kinds: str) -> list[str]:
+    """Return the names of the locks, prefixes, or queues and streams that an operation touches (see `Touch.kind`)."""
+    return [str(touch.name) for touch in part.traits.touches(part) if touch.kind in kinds]
+
+
+def request_of(part: Any) -> tuple[int, str | None]:
+    """Return the request that an operation `uses`, and the name of its lock, or None if it is for a job."""
+    return part.request, next(iter(names_touched(part, "lock")), None)
+
+
+def opened_by(operations: Sequence[Any]) -> tuple[list[int], list[tuple[int, str | None]]]:
+    """Return the leases that these operations may open, and the requests, as in `request_of`."""
+    leases, requests = [], []
+    for operation in operations:
+        if "lease" in operation.traits.opens:
+            leases.append(operation.lease)
+        if "request" in operation.traits.opens:
+            requests.append(request_of(operation))
+    return leases, requests
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True):

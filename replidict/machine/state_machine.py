@@ -26,6 +26,7 @@ from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queue_operations, term_ids
 from replidict.machine.access import guard
 from replidict.machine.access.tokens import TokenRecord
+from replidict.machine.access.work import BATCH_WORK, work_of
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
@@ -104,7 +105,7 @@ class StateMachine(KeyMap):
         self._codec = codec
         self._fully_labelled = False
         self._acting_for: str | None = None  # the id of the token whose operation is being performed
-        self._token_work = 0  # the `guard.work_of` of the operations of tokens since the last `take_changes`
+        self._token_work = 0  # the `work_of` of the operations of tokens since the last `take_changes`
         self.hidden: list[Hashable] = []
         """The keys that are hidden from readers, because a `Tick` will remove them."""
         self._retimed: list[Hashable] = []
@@ -184,7 +185,7 @@ class StateMachine(KeyMap):
     def has_many_changes(self) -> bool:
         """Whether so much has changed since the last `take_changes` that the node should attend to its other work
         before it applies more entries. For a token, work that changes nothing counts too."""
-        if self._token_work >= guard.BATCH_WORK // 2:
+        if self._token_work >= BATCH_WORK // 2:
             return True
         coordination = self.coordination
         return len(self._changes.rows) + len(coordination.dirty) + len(coordination.queues.dirty_jobs) >= PIECE
@@ -426,8 +427,8 @@ class StateMachine(KeyMap):
         return [*map(perform, paced(operations))]
 
     def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
-        self._token_work += guard.work_of(operation)
-        if self._token_work >= guard.BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
+        self._token_work += work_of(operation)
+        if self._token_work >= BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
             keep_alive()
         admitted, self._acting_for = checks.admit(operation), checks.token.id
         try:

@@ -17,8 +17,8 @@ from types import CoroutineType, GeneratorType
 from typing import Any
 
 from replidict.errors import EncodingError, SecurityError, brief
-from replidict.machine.access.guard import weight_of
 from replidict.machine.access.rights import outermost
+from replidict.machine.access.work import weight_of
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds

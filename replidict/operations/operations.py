@@ -27,7 +27,8 @@ from replidict.errors import (
     brief,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import BATCH_WORK, COMPARED_MAX
+from replidict.machine.access.guard import COMPARED_MAX
+from replidict.machine.access.work import BATCH_WORK
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item

@@ -21,8 +21,8 @@ from replidict.copy.queries import Find
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import weight_of
 from replidict.machine.access.rights import Touch
+from replidict.machine.access.work import weight_of
 from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,9 +20,11 @@ from replidict.copy import queries as q
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
 from replidict.copy.key_ranges import TRIES
-from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by, count_keys
+from replidict.machine.access.arguments import RANGES_MAX
+from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by
 from replidict.machine.access.rights import Access, Touch
-from replidict.machine.access.touches import RANGES_MAX, key_touch
+from replidict.machine.access.touches import key_touch, nothing, only_trusted
+from replidict.machine.access.work import count_keys
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_range import range_after
 from replidict.operations.answers import answer_to, row_of
@@ -40,30 +42,19 @@ def _entries(query: Any) -> list[Touch]:
     return [Touch("entries", query.prefix, writes=False)]
 
 
-def _filtered(query: object) -> list[Touch]:
-    """For a query whose answer `answer_for` limits to what may be read."""
-    return []
+def _lock(query: q.Holders) -> list[Touch]:
+    return [] if query.name is None else [Touch("lock", query.name, writes=False)]
 
 
-TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
-    q.Find: _keys,
-    q.Pairs: _filtered,
-    q.Count: _filtered,
-    q.Last: _filtered,
-    q.Holders: lambda query: [] if query.name is None else [Touch("lock", query.name, writes=False)],
-    q.ReadEntries: _entries,
-    q.CountEntries: _entries,
-    q.CountJobs: lambda query: [] if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)],
-    q.Jobs: _entries,
-    q.Tokens: lambda query: [Touch("cluster", "list the tokens")],
-}
-"""What each query names."""
+def _queue(query: q.CountJobs) -> list[Touch]:
+    return [] if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
 
 
 def check_query(access: Access, query: q.Query) -> None:
     """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if it exceeds a limit."""
-    declared = TOUCHES.get(type(query))
-    for touch in [Touch("cluster", f"use the query {type(query).__name__}")] if declared is None else declared(query):
+    if type(query) not in TOUCHES:
+        access.check(Touch("cluster", f"use the query {type(query).__name__}"))
+    for touch in TOUCHES[type(query)].touches(query):
         access.check(touch)
     for field in query.__struct_fields__:
         if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
@@ -75,24 +66,35 @@ def check_query(access: Access, query: q.Query) -> None:
 def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
     """Like `answer_to`, for a token's holder. Raises the errors of `check_query`."""
     check_query(access, query)
-    match query:
-        case q.Find(keys, expected):
-            if expected is not None:
-                expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
-            distinct = dict(zip(canonical_keys(keys), keys, strict=True))  # equal keys get one row
-            answer = answer_to(copy, q.Find([*distinct.values()], expected))
-            return answer if access.reads_all else replace(answer, count=0)
-        case q.Pairs() | q.Count() | q.Last() if not access.may_read(q.unpack_text(query.prefix or b"")):
-            return _merged(access, copy, query)
-        case q.Holders():
-            holders = [each for each in answer_to(copy, query).holders if access.allows(Touch("lock", each[0], False))]
-            return Answer(holders=[(name, replace(ticket, request=0, lease=0), n) for name, ticket, n in holders])
-        case q.CountJobs(prefix):
-            counts, under = answer_to(copy, query).job_counts, q.unpack_text(prefix)
-            return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
-        case q.Jobs():
-            return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
+    return TOUCHES[type(query)].answer(access, copy, query)
+
+
+def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
+    """Answer a query that reads nothing but what it touches. One that touches nothing has not been checked at all."""
+    access.check(*[*TOUCHES[type(query)].touches(query)] or [Touch("prefix", "", writes=False)])
     return answer_to(copy, query)
+
+
+def _find(access: Access, copy: DictCopy, query: q.Find) -> Answer:
+    if (expected := query.expected) is not None:
+        expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
+    distinct = dict(zip(canonical_keys(query.keys), query.keys, strict=True))  # equal keys get one row
+    answer = answer_to(copy, q.Find([*distinct.values()], expected))
+    return answer if access.reads_all else replace(answer, count=0)
+
+
+def _holders(access: Access, copy: DictCopy, query: q.Holders) -> Answer:
+    holders = [each for each in answer_to(copy, query).holders if access.allows(Touch("lock", each[0], False))]
+    return Answer(holders=[(name, replace(ticket, request=0, lease=0), n) for name, ticket, n in holders])
+
+
+def _job_counts(access: Access, copy: DictCopy, query: q.CountJobs) -> Answer:
+    counts, under = answer_to(copy, query).job_counts, q.unpack_text(query.prefix)
+    return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
+
+
+def _jobs(access: Access, copy: DictCopy, query: q.Jobs) -> Answer:
+    return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
 
 
 def _without_request(row: Row) -> Row:
@@ -102,7 +104,9 @@ def _without_request(row: Row) -> Row:
 
 def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
     """Answer a query for each readable prefix under its own, and combine the answers."""
-    prefixes, machine = access.visible(q.unpack_text(query.prefix or b"")), copy.machine
+    if access.may_read(under := q.unpack_text(query.prefix or b"")):
+        return answer_to(copy, query)
+    prefixes, machine = access.visible(under), copy.machine
     for _ in range(TRIES):
         revision = machine.settled
         answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
@@ -127,3 +131,23 @@ def _combined(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[Row],
         return Answer(rows=sorted(rows, key=attrgetter("position"))[-1:])
     rows.sort(key=lambda row: str(canonical_key(row.key)), reverse=query.reverse)
     return Answer(0, revision, rows[: query.limit])
+
+
+class _Rule(NamedTuple):
+    touches: Callable[[Any], Iterable[Touch]]
+    answer: Callable[[Access, DictCopy, Any], Answer]
+
+
+TOUCHES: dict[type, _Rule] = {
+    q.Find: _Rule(_keys, _find),
+    q.Pairs: _Rule(nothing, _merged),
+    q.Count: _Rule(nothing, _merged),
+    q.Last: _Rule(nothing, _merged),
+    q.Holders: _Rule(_lock, _holders),
+    q.ReadEntries: _Rule(_entries, _in_full),
+    q.CountEntries: _Rule(_entries, _in_full),
+    q.CountJobs: _Rule(_queue, _job_counts),
+    q.Jobs: _Rule(_entries, _jobs),
+    q.Tokens: _Rule(only_trusted("list the tokens"), _in_full),
+}
+"""For each query: what it names, and the function that answers a token."""

@@ -110,10 +110,10 @@ class _Process(Subscriber):
         # Forget first, because this batch may repeat an `EndLeases` that has not finished.
         for sequence in [each for each in self._ending if each <= batch.acknowledged]:
             self.leases -= self._ending.pop(sequence)
+        opened, _ = cmd.opened_by(batch.operations)
+        self.leases.update(opened)
         for operation in batch.operations:
-            if isinstance(operation, cmd.OpenLease):
-                self.leases.add(operation.lease)
-            elif isinstance(operation, cmd.EndLeases):
+            if isinstance(operation, cmd.EndLeases):
                 self.leases.update(operation.leases)
                 self._ending.setdefault(batch.sequence, set()).update(operation.leases)
 

@@ -291,16 +291,11 @@ class EffectFeed:
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
         """Wait for the outcome of a command that the process has sent (rule 5). Returns what is to be sent to the
         leader, if anything."""
-        leases, requests = list[int](), dict[int, str | None]()
         name = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
-        for operation in () if isinstance(command, cmd.OpenSession) else command.operations:
-            if isinstance(operation, cmd.OpenLease):
-                leases.append(operation.lease)
-            elif isinstance(operation, cmd.Acquire | cmd.TakeJob):
-                requests[operation.request] = operation.name if isinstance(operation, cmd.Acquire) else None
+        leases, requests = cmd.opened_by(() if isinstance(command, cmd.OpenSession) else command.operations)
         if len(self._sent) + len(self._outcomes) >= PENDING_MAX:
             raise WireError("protocol", "it sends writes without waiting for the answers")
-        self._sent.setdefault(name, (leases, requests))
+        self._sent.setdefault(name, (leases, dict(requests)))
         self._feeds.of_outcome[name] = self
         return encoded
 

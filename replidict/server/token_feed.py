@@ -18,7 +18,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import accumulate, chain, count
 from math import inf
 from time import thread_time
@@ -30,18 +30,11 @@ from replidict.copy import effects as fx
 from replidict.copy.queries import Find, Query, pack_text, unpack_text
 from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import (
-    BATCH_WORK,
-    QUERY_KEYS_MAX,
-    TOO_MANY_KEYS,
-    count_keys,
-    lease_of,
-    result_bytes,
-    work_of,
-)
+from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, lease_of, result_bytes
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
-from replidict.machine.access.touches import LONG_KEY, is_slow_key, key_touch, parts_of
+from replidict.machine.access.touches import LONG_KEY, is_slow_key, key_touch
+from replidict.machine.access.work import BATCH_WORK, count_keys, work_of
 from replidict.machine.codec import LABEL, decode_key, encode_key
 from replidict.machine.decoding import has_more_parts
 from replidict.machine.outcomes import BatchApplied, Refusal, SessionOpened
@@ -238,8 +231,8 @@ class TokenFeed(EffectFeed):
                 return None
             name = command.session, command.sequence
             if name not in self._sent:  # a resent batch adds no ids
-                adding = cmd.OpenLease, cmd.Acquire, cmd.TakeJob
-                self._count_ids(sum(isinstance(operation, adding) for operation in command.operations))
+                leases, requests = cmd.opened_by(command.operations)
+                self._count_ids(len(leases) + len(requests))
             operations = [*map(self._screened, paced(command.operations))]
             kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
             command = kind(*name, command.acknowledged, operations)
@@ -368,8 +361,8 @@ def check_encoded(operation: cmd.Operation, options: Options) -> None:
             raise EncodingError(f"a token may not {LONG_KEY.name}: use a shorter one")
         if not _is_key(key):
             raise EncodingError("these bytes are not a key")
-    for part in parts_of(operation):
-        if len(getattr(part, "prefix", "").encode()) > options.max_key_bytes:
+    for part in cmd.parts_of(operation):
+        if any(len(name.encode()) > options.max_key_bytes for name in cmd.names_touched(part, "prefix", "entries")):
             raise EncodingError("a prefix is longer than the node's Options(max_key_bytes=...)")
         for value in _values_of(part):
             if len(value) > options.max_value_bytes + len(LABEL) + 256:
@@ -380,13 +373,11 @@ def check_encoded(operation: cmd.Operation, options: Options) -> None:
                 raise EncodingError("these bytes are not a value")
 
 
-def _values_of(part: object) -> Iterator[bytes]:
-    """Yield the encoded values in the fields of an operation, but not in the operations that it contains."""
-    if isinstance(part, cmd.Update):
-        yield from part.stored_values()
-    elif not (isinstance(part, cmd.Replace) and part.revision == 0):  # that stores nothing, and has a placeholder
-        fields = (getattr(part, name, None) for name in ("value", "expected", "by", "default"))
-        yield from (value for value in fields if value is not None)
+def _values_of(part: cmd.Part) -> Sequence[bytes]:
+    """Return the encoded values in the fields of an operation, but not in the operations that it contains."""
+    if isinstance(part, cmd.Replace) and part.revision == 0:  # that stores nothing, and has a placeholder
+        return ()
+    return part.traits.values(part)
 
 
 def _is_key(data: bytes) -> bool:

@@ -29,7 +29,7 @@ MESSAGES: dict[type, Touch | None] = {
     msg.Subscribe: None,
     msg.Cancel: None,
     msg.AskQuery: None,  # see `operations.token_answers`
-    msg.Forward: None,  # see `machine.access.touches`
+    msg.Forward: None,  # see `machine.access.traits`
     msg.Renew: None,  # becomes an `AsToken`
     msg.Ping: None,
     msg.AskIndex: None,

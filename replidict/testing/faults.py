@@ -26,13 +26,6 @@ from replidict.runtime.threads import clock
 
 Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnknown]
 
-_HOUSEKEEPING = (
-    *(cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock),
-    *(cmd.AdoptEntries, cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob, cmd.SetJobError),
-)
-"""The commands that `fail_next` ignores: those for leases and locks, and those that create a queue or stream, take a
-job or give it back."""
-
 
 def fail_next(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], error: Failure, *, applied: bool = False) -> None:
     """Make the next write to a dict fail.
@@ -68,7 +61,8 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
     once = [failure]  # the first write pops the failure and raises it; no other write can
 
     def answered_otherwise(proposals: Proposals, write: Write) -> bool:
-        if isinstance(write.operation, _HOUSEKEEPING) or write.operation is NOTHING.operation:
+        is_write = any(part.traits.is_write for part in cmd.parts_of(write.operation))
+        if not is_write or write.operation is NOTHING.operation:
             return False
         for each in all_proposals:
             each.intercept = None

@@ -11,13 +11,13 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 from unittest.mock import Mock
 
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.command.log_entries import _WORDS, described
+from replidict.command.log_entries import described
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
@@ -246,8 +246,6 @@ def test_other_entries_are_described() -> None:
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
     enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
-    composed = {cmd.AsToken, cmd.Enqueue, cmd.Update, cmd.Transact, cmd.TransactUnder, cmd.Expiring, cmd.Fenced}
-    assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
 
 
 @pytest.mark.parametrize("opened", ["process", "fsync"])

@@ -6,7 +6,6 @@ import os
 import sys
 from contextvars import copy_context
 from decimal import Decimal
-from typing import get_args
 from uuid import UUID
 
 import pytest
@@ -16,7 +15,6 @@ from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queues
 from replidict.machine.access import guard
 from replidict.machine.access.rights import Access, Touch, lock_of
-from replidict.machine.access.touches import TOUCHES
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Refusal
@@ -66,17 +64,6 @@ def machine():
 
 def is_denied(result):
     return isinstance(result, str) and result.startswith("AccessDenied: the token 'app' ")
-
-
-def test_every_operation_declares_what_it_touches():
-    """A new operation needs a row in `TOUCHES`."""
-    assert TOUCHES.keys() == {*get_args(cmd.Operation), *get_args(cmd.Write)}
-
-
-def test_an_operation_that_declares_nothing_is_refused(machine, monkeypatch):
-    """This holds for one within a transaction, too."""
-    monkeypatch.delitem(TOUCHES, cmd.Put)
-    assert all(map(is_denied, Session(machine)(put("own/a"), cmd.Transact([], [put("own/a")]))))
 
 
 def test_what_a_token_may_see_under_a_prefix():

@@ -17,7 +17,8 @@ from replidict.copy import queries as q
 from replidict.machine import commands as cmd
 from replidict.machine import equality
 from replidict.machine.access import guard
-from replidict.machine.access.rights import TRANSACT_LOCK, lock_of
+from replidict.machine.access.rights import TRANSACT_LOCK, Access, lock_of
+from replidict.machine.access.work import BATCH_WORK
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.decoding import has_more_parts
 from replidict.machine.key_range import KeyRange
@@ -62,6 +63,16 @@ def test_every_query_and_message_declares_what_it_touches():
     """A new one needs a row in these tables. Until then, it is refused."""
     assert token_answers.TOUCHES.keys() == set(get_args(q.Query))
     assert MESSAGES.keys() == set(get_args(msg.FromConnected))
+
+
+def test_no_query_of_a_token_falls_through(d, monkeypatch):
+    """One without a rule is refused, and so is one whose rule neither checks nor filters anything."""
+    access, rules = Access("app", ("own/",), ()), token_answers.TOUCHES
+    monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
+    monkeypatch.delitem(rules, q.Count)
+    for query in (q.Pairs(None), q.Count(b"")):
+        with pytest.raises(AccessDenied):
+            token_answers.answer_for(access, copy_of(d), query)
 
 
 def test_tokens_are_created_listed_and_revoked(any_dict):
@@ -258,7 +269,7 @@ def forwarded(*operations):
 TOO_MUCH = {
     "numbers": lambda: msg.Cancel([1] * MESSAGE_PARTS),
     "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * MESSAGE_PARTS, None)),
-    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (guard.BATCH_WORK + 1))),
+    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (BATCH_WORK + 1))),
     "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
     "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
     "durations": lambda: msg.Report(0, dict.fromkeys(range(5000), 1), 0),

@@ -25,6 +25,8 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
+from replidict.copy.proposals import Write
+from replidict.machine import commands as cmd
 from replidict.testing import Cluster, fail_next, steal_lock
 from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until
@@ -378,3 +380,16 @@ def test_a_port_is_not_given_out_twice_before_its_node_starts(monkeypatch: pytes
         monkeypatch.setenv("PYTEST_XDIST_WORKER", worker)
         found += [free_addresses(1, range(14_000, 14_200))[0] for _ in range(50)]
     assert len(set(found)) == 100
+
+
+def test_only_a_write_uses_up_a_failure():
+    """Neither closing another node does, nor a node that renews the leases of a token."""
+    with Cluster(3) as cluster:
+        writer = cluster.leader()
+        other = cluster[(writer + 1) % 3]
+        other.increment("visits")
+        cluster.fail_next(NotCommitted)
+        copy_of(other).proposals.submit(Write(cmd.AsToken("id", cmd.RenewLeases([])), 1, lambda: None))
+        other.close()
+        with pytest.raises(NotCommitted, match="fail_next"):
+            cluster[writer]["key"] = 1

@@ -13,7 +13,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Hashable, Iterable
 from functools import cached_property
 from itertools import chain, islice
 from typing import Any
@@ -22,9 +22,10 @@ from msgspec.structs import replace
 
 from replidict.errors import AccessDenied, LeaseLost
 from replidict.machine import commands as cmd
+from replidict.machine.access.arguments import check_arguments
 from replidict.machine.access.rights import Access
 from replidict.machine.access.tokens import TokenRecord
-from replidict.machine.access.touches import OTHER_KEY_MAX, Part, check_arguments, parts_of, touches_of
+from replidict.machine.access.traits import Traits
 from replidict.machine.codec import encode_key
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.equality import canonical_key
@@ -52,31 +53,12 @@ LONG_REQUESTS_MAX, SHORT_REQUEST_BYTES = 1000, 500
 COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
 
-BATCH_WORK = 6000
-"""How much `work_of` the writes of one batch may have. The unit is one key of an `Update`. A full batch takes a small
-part of an election timeout."""
-
-TOO_MUCH_WORK = (
-    f"with a token, one transaction may read and write at most {BATCH_WORK:,} keys, or fewer if they have a ttl or are "
-    "not str: use fewer at a time. Nothing was written"
-)
-
 QUERY_KEYS_MAX = 100_000
 """How many keys one query may name, as `count_keys` counts them."""
 
 TOO_MANY_KEYS = (
     f"with a token, one call may read at most {QUERY_KEYS_MAX:,} keys, or fewer if they are not str: read fewer"
 )
-
-_OPERATION = 4
-_SCAN = BATCH_WORK // 8
-_AS_TOKEN = BATCH_WORK // 64  # each has a guard of its own, so nothing else limits their results and sums together
-_WORK: dict[type, int] = {
-    cmd.Take: BATCH_WORK // 100,
-    cmd.CompareAndSet: BATCH_WORK // 32,
-    cmd.PassJob: BATCH_WORK // 32,
-    **dict.fromkeys([cmd.DeletePrefix, cmd.AdoptEntries, cmd.DestroyEntries, cmd.TransactUnder], _SCAN),
-}
 
 LEASES_END_WITHIN = 10_000
 """The leases of a token that has ended expire as usual, but after this many milliseconds at the latest."""
@@ -87,35 +69,6 @@ _NO_CHANGE = cmd.Remove(encode_key(None), 0)
 """The write with which a process waits for its earlier ones. No value has the revision 0."""
 
 _Ranges = list[tuple[KeyRange, int, int]]
-
-
-def work_of(operation: Part) -> int:
-    """Return how long an operation may take, in the unit of `BATCH_WORK`. Some search all keys, or a large value."""
-    if isinstance(operation, cmd.Fenced | cmd.Expiring):
-        return work_of(operation.operation)
-    if isinstance(operation, cmd.AsToken):
-        return max(work_of(operation.operation), _AS_TOKEN)
-    if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
-        return _OPERATION + len(operation.leases) // 2
-    keys = count_keys(operation.named_keys())
-    if isinstance(operation, cmd.Transact):
-        keys += sum(type(write) not in (cmd.Put, cmd.Delete) for write in paced(operation.writes))
-    return max(_WORK.get(type(operation), _OPERATION), keys)
-
-
-def count_keys(keys: Collection[bytes]) -> int:
-    """Return the sum of `weight_of` for these keys."""
-    return sum(map(weight_of, paced(keys)))
-
-
-def weight_of(key: bytes) -> int:
-    """Return how many keys an encoded key counts as. Python code has to take a float or an extension apart, so those
-    count as several."""
-    return 1 + min(len(key), OTHER_KEY_MAX) // 2 if key and key[0] not in _QUICK_HEADS else 1
-
-
-_QUICK_HEADS = frozenset([*range(0x80), *range(0xA0, 0xC7), *range(0xCC, 0xD4), 0xD9, 0xDA, 0xDB, *range(0xE0, 0x100)])
-"""The first bytes of None, a bool, an int of up to 64 bits, a str and bytes."""
 
 
 def result_bytes(results: Iterable[Any]) -> int:
@@ -175,10 +128,10 @@ class TokenGuard:
         """
         if operation == _NO_CHANGE:
             return None
-        for part in parts_of(operation):  # first, because the other checks decode keys, which may be too long for that
-            for touch in touches_of(part):
+        for part in cmd.parts_of(operation):  # first, because the other checks decode keys, which may be too long
+            for touch in part.traits.touches(part):
                 self._access.check(touch)
-        for part in parts_of(operation):
+        for part in cmd.parts_of(operation):
             check_arguments(part)
             if not self._owns_what_is_named(part):
                 return None
@@ -189,47 +142,59 @@ class TokenGuard:
     def _owns(self, lease: int) -> bool:
         return self._coordination.leases.owner(lease) == self.token.id
 
-    def _owns_what_is_named(self, part: Part) -> bool:
+    def _owns_what_is_named(self, part: Any) -> bool:
         """Check the session, lease and request of an operation (rule 2). Returns False if it only ends something that
         belongs to others."""
         coordination = self._coordination
-        if isinstance(part, cmd.CloseSession):
-            return coordination.tokens.owners.get(part.session) == self.token.id
-        if (lease := getattr(part, "lease", None)) is not None and not self._owns(lease):
-            if not isinstance(part, cmd.OpenLease):
+        traits: Traits = part.traits
+        if "session" in traits.uses and coordination.tokens.owners.get(part.session) != self.token.id:
+            return False
+        lease = part.lease if "lease" in traits.uses else None
+        if lease is not None and not self._owns(lease):
+            if "lease" not in traits.opens:
                 raise LeaseLost(f"the lease {lease} has ended, or was never granted")
             if lease in coordination.leases.open:
                 raise self._denied(f"may not use the lease {lease}, which belongs to another program")
-        if (request := getattr(part, "request", None)) is None:
+        if "request" not in traits.uses:
             return True
-        name = getattr(part, "name", None)
+        request, name = cmd.request_of(part)
         if lease is not None and name is not None and coordination.locks.requests_of(lease).get(request, name) != name:
             raise self._denied(f"may not use the request {request} for two locks")
         if (its_lease := lease_of(coordination, request, name)) is None or self._owns(its_lease):
             return True
-        if isinstance(part, cmd.Acquire | cmd.TakeJob | cmd.FinishJob):
+        if "request" in traits.opens or traits.is_write:
             raise self._denied(f"may not use the request {request}, which belongs to another program")
         return False
 
-    def _check_limits(self, part: Part) -> None:
+    def _check_limits(self, part: Any) -> None:
         """Refuse what would exceed a limit (rule 3)."""
-        leases, series = self._coordination.leases, self._coordination.queues.series
-        if isinstance(part, cmd.OpenLease):
-            if part.lease not in leases.open and len(leases.of_token.get(self.token.id, ())) >= LEASES_MAX:
-                raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
-        elif isinstance(part, cmd.Acquire | cmd.TakeJob):
-            if (requests := self._requests + self._new_requests) >= REQUESTS_MAX:
-                raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
-            text = part.name + part.holder + part.info if isinstance(part, cmd.Acquire) else ""
-            if requests >= LONG_REQUESTS_MAX and len(text.encode()) > SHORT_REQUEST_BYTES:
-                raise self._denied(f"holds or awaits {requests:,} locks and jobs, so use a shorter name and info")
-            self._new_requests += 1
-        elif isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
+        traits: Traits = part.traits
+        if "lease" in traits.opens:
+            self._count_lease(part.lease)
+        if "request" in traits.opens:
+            self._count_request(part.name + part.holder + part.info if isinstance(part, cmd.Acquire) else "")
+        if "series" in traits.opens:
+            for prefix in cmd.names_touched(part, "entries"):
+                self._count_series(prefix)
+        if isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
             self._count_sums(self._bytes_of_sums(part))
         elif isinstance(part, cmd.Increment) and (stored := self._keys.items.get(canonical_key(part.key))) is not None:
             self._count_sums(len(stored.value))  # it is decoded even if the increment fails, and so returns little
-        creates = isinstance(part, cmd.Append | cmd.PutJob | cmd.ImportJob | cmd.TakeJob | cmd.AdoptEntries)
-        if creates and (prefix := getattr(part, "prefix", "")) not in series and prefix not in self._new_series:
+
+    def _count_lease(self, lease: int) -> None:
+        leases = self._coordination.leases
+        if lease not in leases.open and len(leases.of_token.get(self.token.id, ())) >= LEASES_MAX:
+            raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
+
+    def _count_request(self, text: str) -> None:
+        if (requests := self._requests + self._new_requests) >= REQUESTS_MAX:
+            raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
+        if requests >= LONG_REQUESTS_MAX and len(text.encode()) > SHORT_REQUEST_BYTES:
+            raise self._denied(f"holds or awaits {requests:,} locks and jobs, so use a shorter name and info")
+        self._new_requests += 1
+
+    def _count_series(self, prefix: str) -> None:
+        if prefix not in self._coordination.queues.series and prefix not in self._new_series:
             if self._series + len(self._new_series) >= SERIES_MAX:
                 raise self._denied(f"has {SERIES_MAX:,} queues and streams, which is the maximum: destroy some")
             self._new_series.add(prefix)
@@ -272,7 +237,7 @@ class TokenGuard:
 
     def _narrowed(self, operation: Any) -> Any:
         """Remove the leases of others from an operation, and the keys that the token may not read from its ranges."""
-        if isinstance(operation, cmd.RenewLeases | cmd.EndLeases):
+        if "leases" in operation.traits.uses:
             return replace(operation, leases=[*dict.fromkeys(filter(self._owns, paced(operation.leases)))])
         if isinstance(operation, cmd.Fenced):
             return replace(operation, operation=self._narrowed(operation.operation))

@@ -16,6 +16,15 @@ from replidict.machine.size.total import EXPIRY_BYTES, JOB_BYTES, KEY_BYTES
 from replidict.machine.transactions import incremented, planned
 from replidict.runtime.long_work import paced
 
+ADD_NOTHING = frozenset({
+    cmd.Delete, cmd.Pop, cmd.PopItem, cmd.Clear, cmd.Remove, cmd.Take, cmd.DeletePrefix,
+    cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock,
+    cmd.TakeJob, cmd.TakeLimitedJob, cmd.TakeJobAs, cmd.StartJob, cmd.GiveBackJob, cmd.EndAttempt, cmd.PassJob,
+    cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.AdoptEntries, cmd.DestroyEntries,
+    cmd.CreateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession,
+})  # fmt: skip
+"""The operations that add no keys, values or ttls, so that a full dict never refuses them."""
+
 
 class _Cost(NamedTuple):
     """What one key adds to the size."""
@@ -65,13 +74,15 @@ class Growth:
                 item = self._keys.items.get(key := canonical_key(op.key))
                 if isinstance(total := incremented(op, None if item is None else item.value), bytes):
                     self._store(key, op.key, total, True if item is None and op.needs_time() else None)
-            case cmd.Expire() if op.ttl_ms is not None:
-                if cost := self._stored(key := canonical_key(op.key)):
+            case cmd.Expire():
+                if op.ttl_ms is not None and (cost := self._stored(key := canonical_key(op.key))):
                     self._planned[key] = cost._replace(expires=True)
             case cmd.Append() | cmd.PutJob():
                 self._add_entry(op, None)
             case cmd.Transact():
                 self._transact(op)
+            case _:
+                assert type(op) in ADD_NOTHING, f"the growth of {type(op).__name__} is unknown"
 
     def _transact(self, op: cmd.Transact) -> None:
         steps = planned(op, self._keys.items)

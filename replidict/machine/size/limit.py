@@ -12,6 +12,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, cast
 
 import msgspec
 
@@ -34,8 +35,6 @@ LEAST_MARGIN = 1024 * 1024
 SHORT_ERROR = 80
 """How many characters of a job's error are kept beyond the margin."""
 
-_WITH_ERROR = (cmd.EndAttempt, cmd.PassJob, cmd.SetJobError)
-
 
 class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
     """The limit on the size of the dict, as stored in its row."""
@@ -56,8 +55,9 @@ class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
         """Return the operation to perform, or raise `DictFull`. `may_write` says whether an operation's conditions are
         met."""
         size = size_of(keys)
-        if isinstance(op, _WITH_ERROR) and op.error and size + text_bytes(op.error) > self.with_margin:
-            return msgspec.structs.replace(op, error=op.error[:SHORT_ERROR])
+        error: str | None = cast(Any, op).error if op.traits.stores_error else None
+        if error and size + text_bytes(error) > self.with_margin:
+            return msgspec.structs.replace(op, error=error[:SHORT_ERROR])
         growth = Growth(keys)
         growth.plan(op)
         added, for_ttls = growth.total()
