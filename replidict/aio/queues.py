@@ -17,7 +17,8 @@ from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.streams import BaseStream, Entry, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
-from replidict.api.workers import GRACE
+from replidict.api.workers import GRACE, BeforeDone
+from replidict.copy.leases import do_nothing
 from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
 from replidict.options import Seconds
@@ -111,8 +112,8 @@ class Job(BaseJob[V]):
     """A call of `give_back` or `fail` that has not begun to run. The end of the block then runs it, instead of removing
     a job that the program wanted to keep."""
 
-    def __init__(self, driver: Driver, held: Held) -> None:
-        super().__init__(driver.core, held)
+    def __init__(self, driver: Driver, held: Held, before_done: BeforeDone) -> None:
+        super().__init__(driver.core, held, before_done)
         self._driver = driver
 
     @overload
@@ -243,8 +244,8 @@ class Queue(BaseQueue[V]):
     async def _get(self, block: bool, timeout: Seconds | None) -> Job[V]:
         return self._job(await self._driver.run(self._take, block, timeout))
 
-    def _job(self, held: Held) -> Job[V]:
-        return Job(self._driver, held)
+    def _job(self, held: Held, before_done: BeforeDone = do_nothing) -> Job[V]:
+        return Job(self._driver, held, before_done)
 
     async def work(
         self, handler: Callable[[Job[V]], Awaitable[object]], *, concurrency: int = 1, grace: Seconds = GRACE

@@ -109,7 +109,7 @@ class Worker(BaseWorker):
         try:
             async with job:
                 with self._handling(slot):
-                    self._handled(slot, job, await self._call(slot, parent, job), "await it in the handler")
+                    self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and parent.cancelling():
                 raise

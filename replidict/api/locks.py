@@ -11,7 +11,7 @@ from typing import Any
 from replidict.api.core import DictCore, Unpicklable
 from replidict.copy.calls import NOTHING, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec, infos_of
+from replidict.copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, Spec, infos_of
 from replidict.copy.proposals import result_of
 from replidict.copy.queries import Holders
 from replidict.copy.waiting import ANSWER_TIME, Pending, Steps, Waiter
@@ -215,7 +215,7 @@ def withdraw(held: Held) -> None:
 def acquire(
     waiter: Waiter,
     core: DictCore[Any, Any] | None,
-    spec: LockSpec | JobSpec,
+    spec: Spec,
     seconds: float | None,
     wait: bool = True,
     warn: bool = False,

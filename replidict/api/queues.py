@@ -16,11 +16,12 @@ from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
 from replidict.api.schedules import Schedule
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
-from replidict.api.workers import GRACE, Worker
+from replidict.api.workers import GRACE, BeforeDone, Worker
 from replidict.copy.calls import Prepared, rounded, why_unanswered
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.jobs import DONE, FAILED, FINISHED, GIVEN_BACK, LOST, RUNNING, Attempt, Ending, JobRequest, JobSpec
 from replidict.copy.leases import do_nothing, milliseconds
-from replidict.copy.locks import JobRequest, JobSpec, LockRequest
+from replidict.copy.locks import LockRequest
 from replidict.copy.queries import CountJobs, Jobs, pack_text
 from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import (
@@ -89,7 +90,7 @@ class JobInfo(NamedTuple, Generic[V]):
 
 # -- jobs -------------------------------------------------------------------------------------------------------------
 
-FINISHED, GIVEN_BACK, FAILED, LOST = "finished", "given back", "marked as failed", "lost to another worker"
+WORDS = {FINISHED: "finished", GIVEN_BACK: "given back", FAILED: "marked as failed", LOST: "lost to another worker"}
 
 NOTHING_CHANGED = "Nothing was changed"
 NOT_COMMITTED = "the transaction that was to finish the job did not commit"
@@ -105,18 +106,14 @@ class BaseJob(Unpicklable, Generic[V]):
 
     _instead = "take a job there, with share=True, from a queue of the same prefix"
 
-    def __init__(self, core: DictCore[Any, V], held: Held) -> None:
+    def __init__(self, core: DictCore[Any, V], held: Held, before_done: BeforeDone) -> None:
         """Raises `DecodingError` if this machine can't decode the value. The job is then given back."""
         self._core, self._held = core, held
         request = held._request
-        assert isinstance(request, JobRequest) and request.job is not None
-        self._request, self._job = request, request.job
-        request.seen = True
-        self._ended = ""
-        """How the job has ended: `FINISHED`, `GIVEN_BACK`, `FAILED` or `LOST`, or an empty str if not known yet."""
-        self._sent = ""
-        """`FINISHED`, `GIVEN_BACK` or `FAILED` if such a command was sent and its outcome is unknown, otherwise an
-        empty str. `FINISHED` never replaces the others, so that `done` never falsely reports success."""
+        assert isinstance(request, JobRequest)
+        self._request = request
+        self._job = request.begin()
+        self._before_done = before_done
         self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         self._not_committed = NOT_COMMITTED
@@ -125,15 +122,11 @@ class BaseJob(Unpicklable, Generic[V]):
         """The exception that the program was already handling when it took the job."""
         self._unexplained = False
         """Whether `give_back` has ended the attempt without an error, which the `with` block may still raise."""
-        self._before_done: Callable[[], object] = do_nothing
-        """Called before the write that finishes the job is submitted. A worker then requests its next job."""
-        self._patience: float | None = None
-        """How long that write may take, in seconds, or None for the dict's timeout."""
         try:
             self._value: V = self._decode()
         except BaseException as error:
-            if isinstance(error, Exception) and core.copy.feature_level.current >= cmd.PassJob.level:
-                core.copy.locks.note_undecodable(request)
+            if isinstance(error, Exception):
+                request.pass_on(core.copy.locks)
             self._note_failure(error)
             withdraw(held)
             raise
@@ -144,11 +137,10 @@ class BaseJob(Unpicklable, Generic[V]):
         except DecodingError as error:
             # The usual advice is for a read, which changes nothing.
             why = str(error).rpartition(NOTHING_CHANGED)[0] or f"{error}. "
-            passes = self._core.copy.feature_level.current >= cmd.PassJob.level
-            unless = " unless a worker that hasn't tried it is waiting" if passes else ""
             error.args = (
-                f"{why}Job {self.number} was given back, and this counts as an attempt{unless}. Take it with a worker "
-                f"that can decode it, or remove it with cancel({self.number})",
+                f"{why}Job {self.number} was given back, and this counts as an attempt unless a worker that hasn't "
+                f"tried it is waiting. Take it with a worker that can decode it, or remove it with "
+                f"cancel({self.number})",
             )
             raise
 
@@ -175,7 +167,7 @@ class BaseJob(Unpicklable, Generic[V]):
     @property
     def _open(self) -> bool:
         """Whether this process still has the job, as far as it knows."""
-        if self._ended or self._request.over:
+        if self._request.attempt is not RUNNING or self._request.over:
             return False
         return not self._request.finishing or self._core.copy.has_job(self._request.number)
 
@@ -183,8 +175,11 @@ class BaseJob(Unpicklable, Generic[V]):
         state = state_of(t, self._core.copy, "done(t)")
         self._check()
         self._before_done()
-        state.jobs.append(cmd.FinishJob(self._job.item.key, self._request.number))
-        self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
+        finish = self._request.ending(DONE)
+        assert isinstance(finish, cmd.FinishJob)
+        state.jobs.append(finish)
+        self._transaction = state
+        self._request.note_sent(FINISHED)
         state.afterwards.append(self._note_outcome)
 
     def _note_outcome(self) -> None:
@@ -202,15 +197,14 @@ class BaseJob(Unpicklable, Generic[V]):
         return 0 < self._request.spec.max_attempts <= self.attempts
 
     def _note_failure(self, reason: str | BaseException) -> None:
-        """Have the job given back with the queue's backoff, and with the reason, unless a member's release is too old
-        to store that."""
-        request, spec = self._request, self._request.spec
-        if self._core.copy.feature_level.current >= cmd.EndAttempt.level:
-            request.failure = error_text(reason, self._unrelated)
+        """Have the job given back with the queue's backoff, and with the reason."""
+        spec, text = self._request.spec, error_text(reason, self._unrelated)
+        self._request.plan(Ending(GIVEN_BACK, text))
         if spec.backoff is None or self._is_last_attempt:
             return
         try:
-            request.rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
+            rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
+            self._request.plan(Ending(GIVEN_BACK, text, rest_ms))
         except Exception:
             logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)
         except BaseException:
@@ -224,7 +218,7 @@ class BaseJob(Unpicklable, Generic[V]):
             has_waited = isinstance(error, NotCommitted | OutcomeUnknown) and not isinstance(error, DictFull)
             if self._open and isinstance(error, Exception) and not has_waited:
                 self._note_failure(error)
-                self._ended = GIVEN_BACK
+                self._request.note_ended(GIVEN_BACK)
                 with suppress(ReplidictError):  # the block's own error is the one to raise
                     yield from release(waiter, self._held, self._core.timeout)
             elif self._unexplained and isinstance(error, Exception):
@@ -235,13 +229,12 @@ class BaseJob(Unpicklable, Generic[V]):
     def _explain(self, waiter: Waiter, error: Exception, wait: bool) -> Steps[None]:
         """Record an error that the `with` block has raised after `give_back`."""
         copy, text = self._core.copy, error_text(error, self._unrelated)
-        if copy.feature_level.current >= cmd.SetJobError.level:
-            applied = Pending(waiter)
-            operation = cmd.SetJobError(self._request.name, self.number, self.attempts, text)
-            copy.leases.submit_until_applied(operation, applied.finish)
-            if wait:
-                with suppress(ReplidictError):
-                    yield from applied.wait(self._core.timeout)
+        applied = Pending(waiter)
+        operation = cmd.SetJobError(self._request.name, self.number, self.attempts, text)
+        copy.leases.submit_until_applied(operation, applied.finish)
+        if wait:
+            with suppress(ReplidictError):
+                yield from applied.wait(self._core.timeout)
 
     def _leave(self, error: BaseException | None) -> bool:
         """Called at the end of the `with` block. If the block has raised an `error`, the job is given back. Returns
@@ -255,16 +248,16 @@ class BaseJob(Unpicklable, Generic[V]):
         """
         t = self._transaction
         # After a call of `give_back` or `fail`, don't remove the job, whatever that call's outcome.
-        failed = error is not None or (t is None and self._sent in (GIVEN_BACK, FAILED))
+        failed = error is not None or (t is None and self._request.sent in (GIVEN_BACK, FAILED))
         if t is not None and not t.over and not failed:
             t.afterwards.insert(0, lambda: self._leave(None))  # runs last
         elif failed or (t is not None and self._open):
             if self._open:
-                self._ended = GIVEN_BACK
+                self._request.note_ended(GIVEN_BACK)
                 if error is not None or t is not None:
                     self._note_failure(self._not_committed if error is None else error)
             withdraw(self._held)
-        return not failed and not self._ended and t is None
+        return not failed and self._request.attempt is RUNNING and t is None
 
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
@@ -283,70 +276,66 @@ class BaseJob(Unpicklable, Generic[V]):
                 self._request.on_lost.remove(lost.finish)
 
     def _finish(self, waiter: Waiter) -> Steps[None]:
-        self._before_done()
-        return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED, self._patience)
+        return self._end(waiter, DONE, self._before_done())
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
         """`error` is the exception that the caller of `give_back` is handling."""
-        number, rest_ms, was_open = self._request.number, rest_of(delay), self._open
+        rest_ms, was_open = rest_of(delay), self._open
         text = NO_REASON if count and self._is_last_attempt else None
         if error is not None and (count or isinstance(error, Exception)):  # a shutdown is not the job's error
             text = error_text(error, self._unrelated)
-        operation = cmd.GiveBackJob(number, rest_ms)
-        if not count or (text and self._core.copy.feature_level.current >= cmd.EndAttempt.level):
-            operation = cmd.EndAttempt(number, rest_ms, text, bool(count))
-        yield from self._end(waiter, operation, GIVEN_BACK)
+        yield from self._end(waiter, Ending(GIVEN_BACK, text, rest_ms, bool(count)))
         if was_open:
             self._unexplained = bool(count) and error is None
 
     def _fail(self, waiter: Waiter, reason: str | BaseException) -> Steps[None]:
         if not isinstance(reason, str | BaseException):
             raise TypeError(f"reason={brief(reason)}: must be a str or an exception")
-        text = error_text(reason, self._unrelated)
-        return self._end(waiter, cmd.EndAttempt(self._request.number, 0, text, fail=True), FAILED)
+        return self._end(waiter, Ending(FAILED, error_text(reason, self._unrelated), 0))
 
-    def _end(self, waiter: Waiter, operation: cmd.Operation, how: str, seconds: float | None = None) -> Steps[None]:
-        """End the job, unless that has already been done. `how` is `FINISHED`, `GIVEN_BACK` or `FAILED`.
+    def _end(self, waiter: Waiter, ending: Ending, seconds: float | None = None) -> Steps[None]:
+        """End the job, unless that has already been done.
 
         Raises `LeaseLost` if the job was lost, or has been ended in another way.
         """
-        if self._ended or not (self._open or self.lost.is_set()):
+        copy, request, how = self._core.copy, self._request, ending.state
+        if request.attempt is not RUNNING or not (self._open or self.lost.is_set()):
             self._check_ended(how)
             return
         self._check()
-        copy, request, sent = self._core.copy, self._request, self._sent
-        self._sent = sent if sent in (GIVEN_BACK, FAILED) else how
-        request.finishing = True  # keeps the node from reporting the job as lost when it ends
+        sent, operation = request.sent, request.ending(ending)
+        request.note_sent(how)
         try:
-            size = ERROR_MAX if type(operation) is cmd.EndAttempt else 64
+            size = 64 if ending.error is None else ERROR_MAX
             result = yield from waiter.write(Prepared(operation, size), seconds or self._core.timeout)
         except LeaseLost:
             result = None
         except NotCommitted:
-            self._sent, request.finishing = sent, bool(sent)
+            request.note_not_committed(sent)
             raise
         if isinstance(result, bool):
-            self._ended = how
+            request.note_ended(how)
         elif sent and copy.is_lease_open(request.lease.id) and not self._taken_away:
-            self._ended = sent  # an earlier command with an unknown outcome was applied after all
+            request.note_ended(sent)  # an earlier command with an unknown outcome was applied after all
         else:
-            self._ended = LOST
+            request.note_ended(LOST)
         copy.locks.forget(request)
-        if self._ended != how:
-            self._check_ended(how)
+        self._check_ended(how)
 
     @property
     def _taken_away(self) -> str | None:
         """Why the cluster has taken the job from this worker although its lease was open, or None if it has not."""
         return self._core.copy.why_taken_away(self._request.number)
 
-    def _check_ended(self, how: str) -> None:
-        if self._ended in ("", LOST) and (why := self._taken_away):
+    def _check_ended(self, how: Attempt) -> None:
+        state = self._request.attempt
+        if state in (RUNNING, LOST) and (why := self._taken_away):
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {why}") from None
-        ended = self._ended or self._sent
+        ended = (self._request.sent or LOST) if state is RUNNING else state
         if ended != how:
             loss = self._core.copy.leases.recent_loss() if ended == LOST else ""
-            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now{loss}") from None
+            was, wanted = WORDS[ended], WORDS[how]
+            raise LeaseLost(f"job {self.number} was {was} before, and can't be {wanted} now{loss}") from None
 
     def __repr__(self) -> str:
         state = ", lost" if self.lost.is_set() else "" if self._open else ", over"
@@ -704,8 +693,8 @@ class Queue(BaseQueue[V]):
         """
         return self._job(self._core.run(self._take, block, timeout))
 
-    def _job(self, held: Held) -> Job[V]:
-        return Job(self._core, held)
+    def _job(self, held: Held, before_done: BeforeDone = do_nothing) -> Job[V]:
+        return Job(self._core, held, before_done)
 
     def work(self, handler: Callable[[Job[V]], object], *, concurrency: int = 1, grace: Seconds = GRACE) -> None:
         """Call `handler(job)` for each job, in threads, until the process gets SIGTERM or Ctrl-C.

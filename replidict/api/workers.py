@@ -31,7 +31,8 @@ from typing import Any, Protocol, Self
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
-from replidict.copy.locks import ASKED, JobRequest, JobSpec, LockRequest
+from replidict.copy.jobs import UNTRIED, JobRequest, JobSpec
+from replidict.copy.locks import ASKED, LockRequest
 from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
 from replidict.errors import (
     ClosedError,
@@ -75,6 +76,9 @@ STOPPED = "its worker was stopped, and has given it back"
 
 USE_ASYNCIO = "take the queue from `d.aio`, whose workers await their handler"
 
+BeforeDone = Callable[[], float | None]
+"""What a job calls before it submits the write that finishes it. Returns the timeout, or None for the dict's."""
+
 running_in: ContextVar[BaseWorker | None] = ContextVar("replidict.running_in", default=None)
 """The worker whose handler this thread or task runs."""
 
@@ -89,7 +93,7 @@ class JobSource(Protocol):
         self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
     ) -> Steps[Held]: ...
 
-    def _job(self, held: Held) -> Any: ...
+    def _job(self, held: Held, before_done: BeforeDone) -> Any: ...
 
 
 class Slot:
@@ -102,6 +106,8 @@ class Slot:
         self.ahead: list[LockRequest] = []
         """The request for the next job, if any, until the slot begins to wait for that job (rule 2). Whoever removes
         the request from this list owns it."""
+        self.returned = False
+        """Whether the handler of the running job has returned."""
         self.abandoned = False
         """Set when the job has outlasted the grace period."""
         self.over = False
@@ -162,6 +168,7 @@ class BaseWorker(Unpicklable):
     def _next(self, slot: Slot) -> Steps[Any]:
         """Wait for a job, and return it. Returns None as soon as the worker is stopping."""
         slot.held = None
+        slot.returned = False
         with closing(self._take(slot)) as steps:  # closing the generator withdraws its request
             try:
                 if not self._stopping:
@@ -185,9 +192,7 @@ class BaseWorker(Unpicklable):
                     ahead = slot.ahead.pop()
                 slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
                 if not self._stopping:
-                    job = self._queue._job(held)
-                    job._before_done = partial(self._ask_early, slot, held)
-                    return job
+                    return self._queue._job(held, partial(self._before_done, slot, held))
                 withdraw(held)
             except DecodingError as error:
                 logger.error("the worker of %r can't decode a job: %s", self._name, error)
@@ -212,14 +217,14 @@ class BaseWorker(Unpicklable):
                 self._give_back(slot)
             raise
 
-    def _handled(self, slot: Slot, job: Any, result: object, instead: str) -> None:
+    def _handled(self, slot: Slot, result: object, instead: str) -> None:
         """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
         not been done, `instead` says what to change."""
         if result is not None and (isawaitable(result) or isgenerator(result) or isasyncgen(result)):
             if iscoroutine(result):
                 result.close()
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
-        job._patience = FOR_EVER
+        slot.returned = True
         self._ask_ahead(slot)
 
     def _ask_ahead(self, slot: Slot) -> bool:
@@ -238,11 +243,12 @@ class BaseWorker(Unpicklable):
         slot.ahead.append(request)  # only now, or the supervisor's withdrawal could overtake the request
         return True
 
-    def _ask_early(self, slot: Slot, held: Held) -> None:
-        """Called by `job.done` (rule 5). A time limit would already run while the next job waits for its slot."""
+    def _before_done(self, slot: Slot, held: Held) -> float | None:
+        """Called by `job.done` (rules 5 and 6). A time limit would already run while the next job waits."""
         if slot.held is held and not self._queue._spec.limit_ms and self._ask_ahead(slot) and not self._watching:
             self._watching = True
             self._supervisor.wake()
+        return FOR_EVER if slot.returned else None
 
     def _refuse(self, slot: Slot, why: str) -> TypeError:
         """End the worker because its handler is of the wrong kind. Otherwise it would use up the attempts of all jobs.
@@ -290,7 +296,7 @@ class BaseWorker(Unpicklable):
             return False
         slot.abandoned, request = True, held._request
         assert isinstance(request, JobRequest)
-        return self._core.copy.locks.take_back(request, STOPPED)
+        return self._core.copy.locks.take_back(request, request.ending(UNTRIED), STOPPED)
 
     # -- supervisor ---------------------------------------------------------------------------------------------------
 
@@ -448,7 +454,7 @@ class Worker(BaseWorker):
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
             with job, self._handling(slot):
-                self._handled(slot, job, self._call(slot, job), USE_ASYNCIO)
+                self._handled(slot, self._call(slot, job), USE_ASYNCIO)
         except Exception as error:  # noqa: BLE001 -- it is logged
             self._log_failure(slot, job, error)
 

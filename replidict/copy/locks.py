@@ -13,8 +13,6 @@ Rules:
    interrupts it between these two steps, the program can call `release` again: a second command has no effect. If the
    program doesn't call it again, `step` releases the lock once the `Held` is garbage-collected.
    `LockRequest.releases` shows whether a lock that is no longer held was released or lost.
-6. A request from an outage may be granted on a lease that is overdue by then. The program never gets such a job. The
-   job is given back before the lease is ended, so that no attempt is counted.
 """
 
 from __future__ import annotations
@@ -28,9 +26,7 @@ from collections.abc import Callable, Hashable, Iterable
 from enum import Enum
 from functools import partial
 from types import MethodType
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, Protocol
 
 from replidict.copy.effects import GivenJob, Holder, Standing
 from replidict.copy.interfaces import Consensus
@@ -40,9 +36,8 @@ from replidict.copy.proposals import Proposals, Write, result_of
 from replidict.errors import AccessDenied, LeaseLost, LockLost, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import REQUESTS_MAX
-from replidict.machine.queues import UNSEEN, key_of
+from replidict.machine.queues import key_of
 from replidict.machine.state_machine import StateMachine
-from replidict.options import Seconds
 from replidict.runtime.gil import pause
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.pauses import blame_pause
@@ -51,11 +46,23 @@ from replidict.status import LockInfo
 
 logger = Logger(__name__)
 
-DROPPED = "the worker's Job object was garbage-collected before done() was called"
-"""The error of such a job."""
 
-WORKERS_KEPT = 1000
-"""How many ids of workers a process remembers. A forgotten one costs one more try at a job that it can't decode."""
+class Spec(Protocol):
+    """What a request asks for: a `LockSpec`, or a `JobSpec` of `copy.jobs`."""
+
+    @property
+    def name(self) -> str:
+        """The name of the lock, or the prefix of the queue."""
+
+    @property
+    def ttl(self) -> float:
+        """The ttl of the request's lease, in seconds."""
+
+    def new_request(self, number: int, woken: Callable[[], object]) -> LockRequest:
+        """Create a request without sending it."""
+
+    def operation(self, request: int, lease: int, wait: bool, locks: LockRequests) -> tuple[cmd.Operation, int]:
+        """Return the operation that makes the request, and its approximate size in bytes."""
 
 
 class LockSpec(NamedTuple):
@@ -67,35 +74,14 @@ class LockSpec(NamedTuple):
     permits: int
     info: str
 
-    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
+    def new_request(self, number: int, woken: Callable[[], object]) -> LockRequest:
+        """Create a request without sending it."""
+        return LockRequest(self.name, number, woken)
+
+    def operation(self, request: int, lease: int, wait: bool, locks: LockRequests) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
-        operation = cmd.Acquire(self.name, request, lease, self.shared, self.permits, wait, holder, self.info)
-        return operation, 64 + len(self.name) + len(self.info) + len(holder)
-
-
-class JobSpec(NamedTuple):
-    """What a request for a job asks for. `name` is the prefix of the queue, and `ttl` is in seconds. For the limits,
-    see `commands.StartJob`."""
-
-    name: str
-    ttl: float
-    max_attempts: int = 0
-    limit_ms: int = 0
-    backoff: Callable[[int], Seconds] | None = None
-    decoder: Hashable = None
-    """What decodes the jobs. Requests of one process with the same name and decoder count as one worker."""
-    worker: int = 0
-    """The id of that worker, once it has failed to decode a job (see `commands.PassJob`)."""
-
-    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
-        """Return the operation that makes the request, and its approximate size in bytes."""
-        if self.worker:
-            named = cmd.TakeJobAs(self.name, request, lease, wait, self.max_attempts, self.limit_ms, self.worker)
-            return named, 56 + len(self.name)
-        if self.max_attempts or self.limit_ms:
-            limited = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
-            return limited, 48 + len(self.name)
-        return cmd.TakeJob(self.name, request, lease, wait), 32 + len(self.name)
+        operation = cmd.Acquire(self.name, request, lease, self.shared, self.permits, wait, locks.holder, self.info)
+        return operation, 64 + len(self.name) + len(self.info) + len(locks.holder)
 
 
 class RequestState(Enum):
@@ -127,6 +113,8 @@ class LockRequest:
     owner: _Owner | None = None
     internal = False
     """Whether this package has requested the lock for itself, so that losing it is of no concern to the program."""
+    finishing = False
+    """Set while a write of the program ends the request, so that its end does not count as a loss."""
     what = "lock"
     """What is requested, for error messages and the log."""
     taken = "it was taken away with break_lock"
@@ -164,54 +152,17 @@ class LockRequest:
         """The name of the lock, or None if this is a request for a job."""
         return self.name
 
-    def learn(self, standing: Standing) -> None:
-        """Take over the details of the request's standing."""
+    def learn(self, standing: Standing, leases: HeldLeases) -> None:
+        """React to the details of the request's standing."""
 
+    def on_answer(self, leases: HeldLeases) -> None:
+        """Called before the cluster's answer is read."""
 
-class JobRequest(LockRequest):
-    """One request for a job from a queue."""
+    def on_loss(self, leases: HeldLeases) -> None:
+        """Called before the request is marked as lost."""
 
-    what = "job of the queue"
-    taken = "it was cancelled, ran out of time, or its key was changed"
-    spec: JobSpec
-    finishing = False
-    """Set while the program finishes the job or gives it back, so that the end of the request does not count as a
-    loss."""
-    job: GivenJob | None = None
-    """The job, once the request is granted."""
-    seen = False
-    """Set when the program gets the job."""
-    failure: str | None = None
-    """Why the attempt did not succeed, if that is to be stored with the job."""
-    rest_ms: int | None = None
-    """How long the job rests after that attempt, or None for the default backoff."""
-    passed_by = 0
-    """The id of the worker if it can't decode the job, and another one is to try."""
-    reserved = started = False
-    """Whether a job has been reserved for this request, and whether `StartJob` has been submitted for it."""
-
-    @override
-    def ending(self) -> cmd.Operation:
-        if self.failure is not None and self.passed_by:
-            return cmd.PassJob(self.number, self.rest_ms, self.failure, self.passed_by)
-        if self.failure is not None:
-            return cmd.EndAttempt(self.number, self.rest_ms, self.failure)
-        return cmd.GiveBackJob(self.number, self.rest_ms if self.seen else UNSEEN)
-
-    def starting(self) -> cmd.Operation:
-        """Return the operation that starts the reserved job."""
-        return cmd.StartJob(self.number, self.spec.max_attempts, self.spec.limit_ms)
-
-    @property
-    @override
-    def lock_name(self) -> None:
-        return None
-
-    @override
-    def learn(self, standing: Standing) -> None:
-        if standing.taken_away is not None:
-            self.taken, self.finishing = standing.taken_away, False
-        self.job, self.reserved = self.job or standing.job, self.reserved or standing.reserved
+    def on_drop(self) -> None:
+        """Called before the request is withdrawn because its owner was garbage-collected."""
 
 
 def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> Standing:
@@ -263,7 +214,7 @@ class LockRequests:
     thread may call the others."""
 
     def __init__(self, consensus: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
-        self._consensus, self._machine, self._proposals, self._leases = consensus, machine, proposals, leases
+        self._consensus, self._proposals, self._leases = consensus, proposals, leases
         self._requests: dict[int, LockRequest] = {}
         self.standing_of: Callable[[int, str | None], Standing] = partial(standing_in, machine)
         """Looks up a request, as `standing_in` does. A partial copy replaces this function."""
@@ -272,22 +223,18 @@ class LockRequests:
         self.lines: dict[str, Any] = {}
         """Maps the name of each lock to a `Line`: the transactions of this process that use the lock or are waiting for
         it (see `api.transact`)."""
-        self._workers: dict[tuple[str, Hashable], int] = {}  # `JobSpec.worker`, by name and decoder
+        self.workers: dict[Hashable, int] = {}
+        """The ids of the workers that have failed to decode a job (see `JobRequest.pass_on`)."""
         self.holder = holder_at(consensus.address)
         """This process, as `LockInfo.holder` describes it."""
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def request(self, spec: LockSpec | JobSpec, woken: Callable[[], object]) -> LockRequest:
+    def request(self, spec: Spec, woken: Callable[[], object]) -> LockRequest:
         """Create a request without sending it. The caller must end it with `release` or `withdraw`."""
-        number = self._consensus.rng.getrandbits(62)
-        if type(spec) is not JobSpec:
-            return LockRequest(spec.name, number, woken)
-        request = JobRequest(spec.name, number, woken)
-        request.spec = spec
-        return request
+        return spec.new_request(self._consensus.rng.getrandbits(62), woken)
 
-    def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool, later: bool = False) -> None:
+    def ask(self, request: LockRequest, spec: Spec, wait: bool, later: bool = False) -> None:
         """Send a request. If the lock is held, `wait` says whether to queue for it. For `later`, see
         `Proposals.submit`. If the node has stopped, raises the error that stopped it."""
         if self._proposals.has_token and len(self._requests) >= REQUESTS_MAX:  # or it could not reconnect with them all
@@ -297,9 +244,7 @@ class LockRequests:
         self._requests[request.number] = request
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
-        if self._workers and isinstance(spec, JobSpec):
-            spec = spec._replace(worker=self._workers.get((spec.name, spec.decoder), 0))
-        operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
+        operation, size = spec.operation(request.number, request.lease.id, wait, self)
         request.asked = write = Write(operation, size, MethodType(self._answered, request))
         self._proposals.submit(write, is_call=not wait, later=later)
 
@@ -320,12 +265,12 @@ class LockRequests:
             self._leases.submit_until_applied(request.ending())
             self.forget(request)
 
-    def take_back(self, request: JobRequest, why: str) -> bool:
-        """Give a job back without counting the attempt, and tell the program that it has lost the job. Returns False if
-        the request had already ended."""
+    def take_back(self, request: LockRequest, ending: cmd.Operation, why: str) -> bool:
+        """End a request with the operation `ending`, and tell the program that it has lost what it held. Returns False
+        if the request had already ended."""
         if request.number not in self._requests:
             return False
-        self._leases.submit_until_applied(cmd.GiveBackJob(request.number, UNSEEN))
+        self._leases.submit_until_applied(ending)
         if self.forget(request, why):
             _run_lost_callbacks(request)
         return True
@@ -348,13 +293,6 @@ class LockRequests:
         self._proposals.submit(write)
         self.forget(request)
         return write
-
-    def note_undecodable(self, request: JobRequest) -> None:
-        """Have a job passed on when it is given back. Later requests of its worker say who they are, so that the job
-        doesn't return to them."""
-        if len(self._workers) >= WORKERS_KEPT:
-            self._workers.clear()
-        request.passed_by = self._workers.setdefault((request.name, request.spec.decoder), request.number)
 
     def release_with(self, owner: object, request: LockRequest) -> None:
         """Release a lock if the program drops `owner` without releasing it."""
@@ -419,8 +357,7 @@ class LockRequests:
     def _lose(self, request: LockRequest, why: str) -> None:
         """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
         was_held = request.state is HELD
-        if isinstance(request, JobRequest) and not request.seen and request.state in (ASKED, HELD):  # rule 6
-            self._leases.submit_until_applied(request.ending())
+        request.on_loss(self._leases)
         if self.forget(request, why):
             if was_held and not request.internal and (why == request.taken or request.lease.expired):
                 logger.warning("the %s %r is lost: %s", request.what, request.name, why)
@@ -440,15 +377,13 @@ class LockRequests:
                     request.what,
                     request.name,
                 )
-                if isinstance(request, JobRequest) and request.seen and self._machine.level >= cmd.EndAttempt.level:
-                    request.failure = DROPPED
+                request.on_drop()
                 self.withdraw(request)
 
     def _answered(self, request: LockRequest) -> None:
         write = request.asked
         write.done = do_nothing  # breaks a reference cycle
-        if isinstance(request, JobRequest):
-            self._leases.expire_if_overdue(request.lease)  # rule 6
+        request.on_answer(self._leases)
         if request.over or request.answer is not ASKED:
             return  # the caller has given up
         try:
@@ -489,21 +424,18 @@ class LockRequests:
         if request.over or (state is not HELD and state is not WAITING):
             return
         standing = self.standing_of(request.number, request.lock_name)
-        request.learn(standing)
+        request.learn(standing, self._leases)
         token, waits = standing.token, standing.waits
         if token is not None:
             if state is WAITING:
                 request.token, request.answer = token, HELD
                 request.woken()
-        elif isinstance(request, JobRequest) and request.finishing:
+        elif request.finishing:
             self.forget(request)
         elif state is HELD:
             self._lose(request, request.lease.why or request.taken)  # another thread may be ending the lease
         elif not waits:
             self._lose(request, "it is no longer in the queue")
-        elif isinstance(request, JobRequest) and request.reserved and not request.started:
-            request.started = True
-            self._leases.submit_until_applied(request.starting())
 
     def recheck_all(self) -> None:
         """Recheck all requests after a snapshot has been installed."""
