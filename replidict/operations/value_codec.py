@@ -13,12 +13,12 @@ from replidict.errors import DecodingError, EncodingError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, decode_untrusted, quick_decoder, value_of, without_label
 from replidict.machine.equality import equal
 from replidict.operations.arguments import encoded_pairs, encoded_value
-from replidict.operations.conversion import Converter, converter_for, guarded
-from replidict.operations.differences import differences
 from replidict.operations.keyspace import Keyspace
-from replidict.operations.other_versions import UNREADABLE, Unknown, adopt_defaults, may_have_more, unknown_fields
-from replidict.operations.plain_data import Mismatch
-from replidict.operations.round_trip import RoundTrips
+from replidict.operations.typed.conversion import Converter, converter_for, guarded
+from replidict.operations.typed.differences import differences
+from replidict.operations.typed.other_versions import UNREADABLE, Unknown, adopt_defaults, may_have_more, unknown_fields
+from replidict.operations.typed.plain_data import Mismatch
+from replidict.operations.typed.round_trip import RoundTrips
 from replidict.options import Options
 
 _NO_KEY: Final = object()

@@ -18,7 +18,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer
 
 from replidict import DecodingError, EncodingError
-from replidict.operations.conversion import converter_for
+from replidict.operations.typed.conversion import converter_for
 from tests.support.clusters import emptied
 from tests.support.random_classes import content, random_case
 

@@ -383,7 +383,7 @@ def test_a_custom_codec_gets_plain_data(tmp_path):
 def test_pydantic_is_optional():
     program = """if True:
         import dataclasses, sys, typing
-        from replidict.operations.conversion import converter_for
+        from replidict.operations.typed.conversion import converter_for
         import replidict
 
         Point = typing.NamedTuple("Point", [("x", int)])

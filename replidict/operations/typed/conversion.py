@@ -25,9 +25,9 @@ import msgspec
 from msgspec import inspect as schema
 from typing_extensions import get_type_hints, is_typeddict
 
-from replidict.operations.named_tuples import is_ambiguous, with_lists, with_names
-from replidict.operations.other_versions import dicts_in, drop_aliases
-from replidict.operations.plain_data import (
+from replidict.operations.typed.named_tuples import is_ambiguous, with_lists, with_names
+from replidict.operations.typed.other_versions import dicts_in, drop_aliases
+from replidict.operations.typed.plain_data import (
     Mismatch,
     aliases_of,
     at,

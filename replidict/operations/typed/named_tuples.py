@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec import inspect as schema
 
-from replidict.operations.plain_data import Mismatch, at
+from replidict.operations.typed.plain_data import Mismatch, at
 
 _RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
 

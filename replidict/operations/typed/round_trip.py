@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from replidict.errors import EncodingError
-from replidict.operations.conversion import Converter, guarded
-from replidict.operations.differences import Difference, differences
-from replidict.operations.plain_data import Mismatch, fields_of, parts, without_root
+from replidict.operations.typed.conversion import Converter, guarded
+from replidict.operations.typed.differences import Difference, differences
+from replidict.operations.typed.plain_data import Mismatch, fields_of, parts, without_root
 
 
 class Trip(NamedTuple):

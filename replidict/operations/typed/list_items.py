@@ -22,7 +22,15 @@ from uuid import UUID
 
 from msgspec import UNSET
 
-from replidict.operations.plain_data import FACTORY, NESTED, by_names, defaults_of, field_names, parts, without_root
+from replidict.operations.typed.plain_data import (
+    FACTORY,
+    NESTED,
+    by_names,
+    defaults_of,
+    field_names,
+    parts,
+    without_root,
+)
 
 Trait = TypeVar("Trait", bound=Hashable)
 

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from replidict.operations.list_items import ListItem, paired
-from replidict.operations.plain_data import (
+from replidict.operations.typed.list_items import ListItem, paired
+from replidict.operations.typed.plain_data import (
     FACTORY,
     NESTED,
     alias_paths,

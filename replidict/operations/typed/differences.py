@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from replidict.errors import brief
-from replidict.operations.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
+from replidict.operations.typed.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
 
 
 class Difference(NamedTuple):
