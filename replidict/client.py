@@ -184,8 +184,6 @@ class Client:
         hello = self._session.peer
         self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.level
         self.node_address = hello.address
-        if self._session.is_signed:
-            self._security.warn_of_plain_text(f"the node {hello.address}")
 
     def request(
         self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
@@ -271,7 +269,7 @@ class Client:
                 "was done: upgrade it, or ask a node with a newer release"
             )
         self._check_connected(request)
-        framed = self._session.encrypt(self._session.seal(frame(encode(request))))
+        framed = self._session.encrypt(frame(encode(request)))
         self.wrote = self.wrote or isinstance(request, msg.WriteRequest)
         try:
             self._socket.settimeout(request.timeout + GRACE)

@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
 
 from replidict.errors import brief
+from replidict.version import OLDEST
 
 MiB = 1024 * 1024
 
@@ -139,8 +140,7 @@ class Options:
     members that were started with `discover`. A member that comes back later is added again."""
 
     require_encryption: bool = False
-    """Whether to refuse nodes and programs of release 0.4.0, whose `secret` signs the traffic but doesn't encrypt it.
-    Needs `secret`, `tls` or `token`."""
+    """Whether to raise `SecurityError` instead of using the network without `secret`, `tls` or `token`."""
 
     archive_interval: float = 10.0
     """With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most this much is
@@ -149,6 +149,10 @@ class Options:
     archive_retain: float = 7 * 86400.0
     """With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never the newest
     snapshot and its log."""
+
+    max_feature_level: int | None = None
+    """The feature level above which the cluster doesn't rise while this node is a member. With 5, every node can be
+    rolled back to release 0.5.0. None means no limit. It can't lower a level that the cluster has already reached."""
 
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 
@@ -174,6 +178,7 @@ class Options:
             require_encryption: bool = ...,
             archive_interval: Seconds = ...,
             archive_retain: Seconds = ...,
+            max_feature_level: int | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -205,6 +210,11 @@ class Options:
             raise ValueError(f"Options(max_value_bytes={self.max_value_bytes}): must be at most 512 MiB")
         if self.max_key_bytes > MiB:
             raise ValueError(f"Options(max_key_bytes={self.max_key_bytes}): must be at most 1 MiB")
+        if self.max_feature_level is not None and self.max_feature_level < OLDEST.level:
+            raise ValueError(
+                f"Options(max_feature_level={self.max_feature_level}): must be at least {OLDEST.level}, the level of "
+                f"replidict {OLDEST.version}"
+            )
 
     @property
     def max_frame_bytes(self) -> int:

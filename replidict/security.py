@@ -15,9 +15,8 @@ What each mode provides:
 
 - `tls`: privacy, authentication and forward secrecy. Both sides have certificates, which must be signed by `ca` and
   match the node's address.
-- `secret`: the same, with a throwaway certificate that the proof of the secret covers. With a peer of release 0.4.0,
-  others can read the traffic, but can't send, change, replay or reorder messages. The holder of a token is in this
-  mode, whatever the mode of the nodes is.
+- `secret`: the same, with a throwaway certificate that the proof of the secret covers. The holder of a token is in
+  this mode, whatever the mode of the nodes is.
 - `plain`: neither authentication nor privacy. Every user of this machine is trusted. With `insecure=True`, so is
   everyone who can reach the port.
 """
@@ -55,7 +54,6 @@ Secret: TypeAlias = str | bytes | Sequence[str | bytes]
 """A secret, or a list of the current one and others that a node also accepts."""
 
 SECRET_MIN_BYTES = 8
-PLAIN_TEXT_INTERVAL = 600.0  # seconds between two warnings about the same peer that doesn't encrypt
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
 
@@ -138,7 +136,7 @@ class Security:
     other_secrets: tuple[bytes, ...] = field(default=(), repr=False)
     """Further secrets that a node accepts from those who call it."""
     require_encryption: bool = False
-    """Whether to refuse a peer whose release can't encrypt with a secret."""
+    """Whether plain mode is refused."""
     tls: TLS | None = None
     host: str = ""
     """The host of the node's address. Empty for a connected process, whose certificate may be for any name."""
@@ -149,7 +147,6 @@ class Security:
     certificate_ends: float | None = field(default=None, init=False)
     """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
     _silent_until: float = field(default=-inf, init=False, repr=False)
-    _warned_at: dict[str, float] = field(default_factory=dict, init=False, repr=False)
     _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
     _read: _Versions = field(default=None, init=False, repr=False)
     _seen: _Versions = field(default=None, init=False, repr=False)
@@ -206,18 +203,6 @@ class Security:
             address, "ends" if ends > time.time() else "has ended", time.strftime("%Y-%m-%d %H:%M", time.gmtime(ends)),
             self.tls.cert if self.tls is not None else "it",
         )  # fmt: skip
-
-    def warn_of_plain_text(self, peer: str) -> None:
-        """Log that the traffic with a peer is not encrypted, unless that was logged recently."""
-        now = time.monotonic()
-        if now >= self._warned_at.get(peer, -inf) + PLAIN_TEXT_INTERVAL:
-            recent = {each: at for each, at in self._warned_at.items() if now < at + PLAIN_TEXT_INTERVAL}
-            self._warned_at = recent | {peer: now}  # replaced, not changed, because other threads may be reading it
-            logger.warning(
-                "the traffic with %s is signed, but not encrypted, because it runs replidict 0.4.0: upgrade it, or "
-                "refuse it with Options(require_encryption=True)",
-                peer,
-            )
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -299,7 +284,7 @@ def security_for(
         current, *others = secrets_of(secret)
         if (problem := byte_order_mark_in(secret)) is not None:
             logger.warning("%s", problem)
-        return Security("secret", secret=current, other_secrets=tuple(others), require_encryption=require_encryption)
+        return Security("secret", secret=current, other_secrets=tuple(others))
     exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)

@@ -73,7 +73,7 @@ class Status:
 
     feature_level: int = 1
     """The feature level of the cluster. It limits the available operations to those that every member's release
-    supports. It is 4 with release 0.4.0, and 5 with 0.5.0."""
+    supports. It is 5 with release 0.5.0, and 6 with 0.6.0."""
 
     watchers: int = 0
     """The number of open watches in this process. If this process runs the node, the watches of attached processes are
@@ -187,8 +187,7 @@ class Status:
     failure_tolerance: int = 0
     """How many more voters can be lost right now without stopping writes: 1 with three healthy voters, and 2 with five.
     Check it before you stop a voter. A voter doesn't count while it is unreachable, catching up or out of disk space,
-    and a standby counts only once it votes. It is 0 while this node has no leader, and in a program that uses a node of
-    release 0.4.0."""
+    and a standby counts only once it votes. It is 0 while this node has no leader."""
 
     other_cluster: tuple[str, ...] = ()
     """Normally empty. If `discover` has recently led to a second cluster, these are the addresses at which it was

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
-LEVEL = 5
+LEVEL = 6
 """The highest feature level that this release supports."""
 
-EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4}
+EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5}
 """The highest feature level of each earlier release."""
 
 
@@ -21,7 +21,7 @@ class Release(NamedTuple):
 
 
 THIS = Release(LEVEL, __version__)
-OLDEST = Release(4, "0.4.0")
+OLDEST = Release(5, "0.5.0")
 """The oldest release whose nodes and programs can work together with those of this release."""
 
 
@@ -34,5 +34,5 @@ def level_too_low(needed: int, current: int, why: str) -> str:
     """Return the error message for a write that needs a higher feature level than the cluster has."""
     return (
         f"this write needs feature level {needed}, and the cluster has level {current}, because {why}. It is not "
-        "applied and never will be. The level rises by itself once every member and program knows the higher one"
+        "applied and never will be. The level rises by itself once nothing holds it back"
     )

@@ -606,7 +606,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         check_runs(function, "transact")
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             await self._catch_up(False, None, timeout)
-            answers = Answers() if core.copy.may_be_partial else None
+            answers = Answers() if core.copy.prefixes is not None else None
             current = False  # whether the copy is known to include every write from before this call
             while True:
                 with Body(core, answers) as body:

@@ -345,7 +345,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     def _use(self, core: DictCore[K, V]) -> None:
         self._core, self._runner = core, core.runner
-        self._is_partial = core.copy.may_be_partial
+        self._is_partial = core.copy.prefixes is not None
         # Plain reads are so fast that each attribute lookup counts.
         self._map, self._decode, self._decode_quickly = (
             core.keyspace.map,

@@ -64,7 +64,7 @@ class Body:
         keyspace = core.keyspace
         if answers is not None:
             keyspace = keyspace.asking_with(answers.ask)
-        elif seconds is not None and core.copy.may_be_partial:
+        elif seconds is not None and core.copy.prefixes is not None:
             keyspace = keyspace.asking_with(lambda query, _=None: core.keyspace.ask(query, seconds))
         self._answers = answers
         self.state = TransactionState(core.copy, keyspace, core.codec)

@@ -209,8 +209,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
-        self._is_early = snapshot and self._copy.may_be_partial and self._copy.is_loading
-        """Whether the cursor is a placeholder. Which kind it must be is not known until the copy is loaded."""
+        self._is_early = snapshot and self._copy.prefixes is not None and self._copy.is_loading
+        """Whether the cursor is a placeholder. A partial copy has no revision to begin at until it is loaded."""
         if self._is_early:
             self.cursor = Cursor(self._copy.history, interest, wake, self._copy.history.newest)
             return

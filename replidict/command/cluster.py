@@ -42,9 +42,6 @@ from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.security import named_among
 from replidict.status import Status
 
-TOLERANCE_LEVEL = 5
-"""A node whose release has a lower level doesn't report `Status.failure_tolerance`."""
-
 # -- status -----------------------------------------------------------------------------------------------------------
 #
 # `replidict status`: shows the status of one node.
@@ -73,7 +70,7 @@ def status(client: Client, as_json: bool) -> None:
         ("content", f"{found.keys} keys, revision {found.revision}"),
         *([("size", _fullness(found.dict_bytes, found.max_dict_bytes))] if found.max_dict_bytes else []),
         ("others", ", ".join(connected) or None),
-        *([("tolerates", _failures(found.failure_tolerance))] if client.level >= TOLERANCE_LEVEL else []),
+        ("tolerates", _failures(found.failure_tolerance)),
         *([("voter count", found.voter_count)] if found.voter_count else []),
         *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
         *([("zone", printable(found.zone))] if found.zone else []),
@@ -130,11 +127,10 @@ def members(client: Client, as_json: bool) -> None:
     if node.waiting_for is not None:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     found, changes = client.request(msg.GetMembersRequest).members, node.member_changes
-    knows_tolerance = client.level >= TOLERANCE_LEVEL
     if as_json:
         print_json({
             "members": [dataclasses.asdict(member) for member in found],
-            **({"failure_tolerance": node.failure_tolerance} if knows_tolerance else {}),
+            "failure_tolerance": node.failure_tolerance,
             **({"other_cluster": node.other_cluster} if node.other_cluster else {}),
             **({"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}),
         })  # fmt: skip
@@ -153,8 +149,7 @@ def members(client: Client, as_json: bool) -> None:
         for member in found
     ]
     print_table(["member", "vote", "leads", "on disk up to", "last heard", "release", *["zone"] * has_zones], rows)
-    if knows_tolerance:
-        click.echo(f"failure tolerance: {node.failure_tolerance}")
+    click.echo(f"failure tolerance: {node.failure_tolerance}")
     for member in found:
         for other in member.disconnected:
             if member.address < other:

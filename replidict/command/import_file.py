@@ -26,7 +26,6 @@ from replidict.command.output import (
     progress,
 )
 from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
-from replidict.machine import commands as cmd
 from replidict.machine.access.work import weight_of
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
@@ -49,7 +48,6 @@ class Checked:
         self._db.execute("PRAGMA journal_mode = OFF")
         self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job)")
         self.count = 0
-        self.has_jobs = False
         """Whether any entry has the details of a job."""
 
     def close(self) -> None:
@@ -64,7 +62,6 @@ class Checked:
             key, value = _encoded(entry, prefix, limits)
             canonical = canonical_key(key)
             job = entry.job and msgspec.msgpack.encode(entry.job)
-            self.has_jobs |= job is not None
             row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job)
             self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?)", row)
             self.count += 1
@@ -148,8 +145,6 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
                 client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
             for data in map(msg.encode_entries, checked.batches(numbered=True)):
                 client.request(msg.CheckEntriesRequest, data)
-            if checked.has_jobs:
-                _check_level(client, name)
             revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")
@@ -167,15 +162,6 @@ def _check(
         for _ in checked.add(entries, prefix, limits):
             if size:
                 show(file.tell() / size)
-
-
-def _check_level(client: Client, name: str) -> None:
-    """Raise `Failure` if the cluster can't store the details of jobs. An older node would silently drop them."""
-    if client.request(msg.GetStatusRequest).status.feature_level < cmd.ImportJob.level:
-        raise Failure(
-            f"{name} has jobs with a priority, a delay or a state. These can be imported only once every member runs "
-            "replidict 0.4.0 or later: upgrade the members. Nothing was changed"
-        )
 
 
 def _write(client: Client, checked: Checked) -> int:

@@ -15,7 +15,6 @@ Rules:
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import sys
@@ -130,8 +129,6 @@ def lock(
 
 def connect_without_copy(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
     """Connect to a cluster for a command that needs more than single requests."""
-    # Below level 5, the dict would warn of `copy=`, which the user has not chosen. cron would mail that after each run.
-    logging.getLogger("replidict.remote.partial_copy").setLevel(logging.ERROR)
     try:
         return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
     except ReplidictError as error:

@@ -20,6 +20,7 @@ from replidict.command.import_file import import_file
 from replidict.command.jobs import jobs
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
 from replidict.command.lock import lock
+from replidict.command.node_options import options_of
 from replidict.command.options import PATH, Protection, bytes_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.command.tokens import token_commands
@@ -94,8 +95,9 @@ logger = logging.getLogger(__name__)
 @click.option(
     "--archive-retain", default=Options.archive_retain, metavar="SECONDS", help="History to keep.  [default: a week]"
 )
+@click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
 @protected
-@click.option("--require-encryption", is_flag=True, help="Refuse nodes and programs that don't encrypt.")
+@click.option("--require-encryption", is_flag=True, help="Refuse to run without a secret or TLS.")
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
 def serve(
     name: str | None,
@@ -111,19 +113,14 @@ def serve(
     zone: str | None,
     no_vote: bool,
     leader_priority: int,
-    heartbeat: float,
-    election_timeout: float,
-    replace_after: float,
-    forget_after: float,
-    max_dict_bytes: int | None,
     archive: str | None,
-    archive_interval: float,
-    archive_retain: float,
     protection: Protection,
-    require_encryption: bool,
     http_token_file: Path | None,
+    assignments: tuple[str, ...],
+    **option_flags: Any,
 ) -> None:
     """Run a node, and serve its dict over HTTP."""
+    options = options_of(option_flags, assignments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     # The default directory is not named after the host, because the host name may change.
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")
@@ -154,16 +151,6 @@ def serve(
         from replidict.http import server
     except ModuleNotFoundError as error:
         raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
-    options = Options(
-        heartbeat=heartbeat,
-        election_timeout=election_timeout,
-        replace_after=replace_after,
-        forget_after=forget_after,
-        require_encryption=require_encryption,
-        max_dict_bytes=max_dict_bytes,
-        archive_interval=archive_interval,
-        archive_retain=archive_retain,
-    )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
     server.run(name, directory, http, http_token_file, options, node)

@@ -108,9 +108,6 @@ class DictCopy(ABC):
     str, and only a process with a token has that. Until the copy is readable, the prefixes may still change (see
     `PartialCopy`)."""
 
-    may_be_partial = False
-    """Whether `prefixes` is ever anything but None."""
-
     access: Access | None = None
     """What the token of this process allows, or None if it has none. Valid once the copy may be read. The node enforces
     it, so this only serves to raise errors early."""

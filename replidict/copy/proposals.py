@@ -51,8 +51,7 @@ from replidict.errors import (
 )
 from replidict.machine import commands as cmd
 from replidict.machine.access.work import BATCH_WORK, TOO_MUCH_WORK, work_of
-from replidict.machine.codec import LABEL, LARGE, encode_large
-from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
+from replidict.machine.codec import LARGE, encode_large
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
 from replidict.options import Options
 from replidict.runtime.threads import Latch
@@ -248,18 +247,13 @@ class Proposals:
 
     def close_session(self, seconds: float, *, always: bool) -> None:
         """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, this is worth a
-        write only if results with values may be left. Below the level for that, a large result is acknowledged."""
+        write only if results with values may be left."""
         session = self._session
-        operation: cmd.Operation
-        if session is not None and self._level.current >= cmd.CloseSession.level and (always or self._had_values):
-            operation = cmd.CloseSession(session)
-        elif self.keeps_large_result:
-            operation = cmd.EndLeases([])
-        else:
+        if session is None or not (always or self._had_values):
             return
         done = Latch()
         with suppress(ReplidictError):  # raised if the node has stopped
-            self.submit(Write(operation, 16, done.set), is_call=False)
+            self.submit(Write(cmd.CloseSession(session), 16, done.set), is_call=False)
             done.wait(seconds)
 
     @property
@@ -440,11 +434,7 @@ class Proposals:
             timed = timed or write.operation.needs_time()
         kind = cmd.TimedBatch if timed else cmd.Batch
         encode = cmd.encode if size < LARGE else encode_large
-        command = kind(self._session, batch.sequence, acknowledged, operations)
-        data = encode(command)
-        if self._level.current < LABEL_LEVEL and LABEL in data:  # an older member could not read a codec's labels
-            return encode(without_labels(command))
-        return data
+        return encode(kind(self._session, batch.sequence, acknowledged, operations))
 
     def _send(self, batch: _Batch, route: object, now: float) -> bool:
         if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
@@ -469,7 +459,7 @@ class Proposals:
         if self._session is None:
             del self._in_flight[0]
             self._session, self._sequence = session, 0
-        elif self._level.current >= cmd.CloseSession.level:  # rule 9
+        else:  # rule 9
             with suppress(ReplidictError):  # raised if the node has stopped
                 self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=True, is_call=False)
 

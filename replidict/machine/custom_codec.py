@@ -8,18 +8,15 @@ Rules:
    codec's bytes for the first of `PROBES` that it can encode. A codec may read a value if it decodes that sample
    correctly. If either codec has no sample, there may be no way to tell, and the reader's codec gets the value.
 3. A value is not labelled if its bytes are those of the built-in codec, as with a codec that only validates.
-4. Release 0.3.0 can't read labels, so they are removed from commands while the feature level is below `LABEL_LEVEL`. If
-   anything was written before that level, a value without a label may be any codec's, and every codec may read it.
-   Otherwise the dict is *fully labelled*, and such a value is the built-in codec's.
+4. Below `LABEL_LEVEL`, earlier releases wrote no labels. So if anything was written before that level, a value without
+   a label may be any codec's, and every codec may read it. Otherwise the dict is *fully labelled*, and such a value is
+   the built-in codec's.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-from msgspec import Struct
-from msgspec.structs import astuple
+from typing import Any, Final
 
 from replidict.errors import EncodingError
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, Codec, FaithfulCodec, without_label
@@ -34,8 +31,6 @@ SAMPLE_MAX: Final = 64
 """The maximum size of a sample, in bytes."""
 
 _KNOWN_MAX: Final = 1000
-
-T = TypeVar("T")
 
 
 def _label(probe: int, sample: bytes) -> bytes:
@@ -138,15 +133,3 @@ def _parts(label: bytes) -> tuple[int, bytes]:
     """Return the position of a label's probe, and its sample. Without a sample, returns 0 and empty bytes."""
     body = label[len(LABEL) + 1 :]
     return (body[0], body[1:]) if body else (0, b"")
-
-
-def without_labels(part: T) -> T:
-    """Return a copy of a command, or of a part of one, whose values have no labels (rule 4)."""
-    stripped: Any = part
-    if isinstance(part, bytes):
-        stripped = without_label(part)  # no key begins like a label
-    elif isinstance(part, Struct):
-        stripped = type(part)(*map(without_labels, astuple(part)))
-    elif isinstance(part, list | tuple):
-        stripped = type(part)(map(without_labels, part))
-    return stripped  # type: ignore[no-any-return]

@@ -40,9 +40,6 @@ from replidict.status import LEAST_LAG
 
 logger = Logger(__name__)
 
-ARCHIVE_LEVEL = 5
-"""A peer whose release has a lower level doesn't know `Archived`."""
-
 TICK = 0.02, 1.0  # the shortest and the longest time between two looks at the node, in seconds
 RETRY_AFTER = 1.0  # the shortest pause after a failure, in seconds
 LATE_AFTER = 3.0  # a lag of two intervals and this many seconds is logged
@@ -178,8 +175,7 @@ class Archiving(HelperThread):
             reached = self._archived if self._pending else state.last_applied
             message = Archived(state.term, reached, self._uploader.gap, self._needs_log_after)
             for peer in state.peers.values():
-                if peer.release is not None and peer.release.level >= ARCHIVE_LEVEL:
-                    node.engine.outbox.send(peer, message)
+                node.engine.outbox.send(peer, message)
         return _View(state.last_applied, may_upload, sum(name < state.address for name in state.members.all))
 
     # -- in this thread -----------------------------------------------------------------------------------------------

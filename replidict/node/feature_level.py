@@ -3,9 +3,8 @@
 Rules:
 
 1. The leader raises the level with a command, once every other member (including learners) has answered the leader in
-   the current term and runs a release that supports the new level. For the level of `version.OLDEST`, no answers are
-   needed, because no older release can take part. In a cluster that has just been founded, it is enough that all
-   founders are connected. The level then rises before the first write, which `custom_codec` needs.
+   the current term and runs a release that supports the new level. In a cluster that has just been founded, it is
+   enough that all founders are connected. The level then rises before the first write, which `custom_codec` needs.
 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
    level allows. So in every log, the entry that raised the level comes before any command that needs it.
 3. Once a node's file is marked with a level (see `storage.schema`), the node refuses and disconnects peers whose
@@ -21,6 +20,10 @@ Rules:
    programs to wait for, and neither has one that serves none.
 7. A node without an address also counts the time in which it was not running, because any program that needed it would
    have started it. So the level rises even if only short scripts share the directory.
+8. A member with `max_feature_level` holds the level for as long as it has that option.
+9. The level of `version.OLDEST` needs no answers, because no older release can take part. But a member that runs
+   `OLDEST` may hold that level for still older programs, if the last upgrade was not finished. The leader respects
+   such a hold, and gives absent members a moment to report one.
 """
 
 from __future__ import annotations
@@ -67,10 +70,13 @@ class FeatureLevel:
         self._old_programs: dict[str, list[str]] = {}
         self._last_run = last_run
         self._held_until = -inf
-        if serves_programs and engine.log.last_index and engine.store.format.level < self.release.level:
+        is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
+        has_served = serves_programs and engine.log.last_index and not is_restored
+        if has_served and engine.store.format.level < self.release.level:
             began = last_run.wait_began(self.release.level)
             self._begin_wait(engine.clock() if began is None else began)
         self._logged = ""
+        self._max_level = engine.state.options.max_feature_level or inf
         engine.links.hold_level(self._own_hold())
 
     @property
@@ -105,7 +111,8 @@ class FeatureLevel:
 
     def next_deadline(self) -> float:
         """Return when this node's hold may end."""
-        return self._held_until if self._engine.links.level_hold and not self._programs() else inf
+        is_timed = not self._programs() and self._max_level >= self.release.level
+        return self._held_until if self._engine.links.level_hold and is_timed else inf
 
     def meet(self, address: str, release: Release) -> str | None:
         """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
@@ -113,7 +120,6 @@ class FeatureLevel:
         engine = self._engine
         if (peer := engine.peers.get(address)) is not None:
             peer.release = release
-            engine.store.note_peer(release.level)
         self._last_change_at = engine.clock()
         return self.too_old(engine.address_of(address), release)
 
@@ -130,7 +136,9 @@ class FeatureLevel:
     def step(self) -> None:
         """Disconnect nodes whose release is too old, and raise the level if all members are ready."""
         engine = self._engine
-        self.marked = engine.store.format.level
+        if self.marked != engine.store.format.level:
+            self.marked = engine.store.format.level
+            self._warn_if_above_limit()
         self._disconnect_older()  # in every step, because a node with an older release may have connected
         if engine.state.term != self._term:
             self._term, self._last_change_at = engine.state.term, engine.clock()
@@ -144,14 +152,24 @@ class FeatureLevel:
         if engine.state.is_leader:
             self._raise()
 
+    def _warn_if_above_limit(self) -> None:
+        if self.marked > self._max_level:
+            logger.warning(
+                "%s: max_feature_level=%d has no effect, because this node's data already has feature level %d. To go "
+                "back to an earlier release, restore a backup from before the upgrade",
+                self._engine.address, self._max_level, self.marked,
+            )  # fmt: skip
+
     def _programs(self) -> list[str]:
         return [name for names in self._old_programs.values() for name in names]
 
     def _own_hold(self) -> str:
-        """Return why this node holds the level (rules 5 and 6), or an empty str if it doesn't."""
+        """Return why this node holds the level (rules 5, 6 and 8), or an empty str if it doesn't."""
         engine = self._engine
         if engine.store.format.level >= self.release.level:
-            return ""  # too late: the entry that raises the level is in the log, or the node was restored
+            return ""  # too late: the entry that raises the level is in the log
+        if self._max_level < self.release.level:
+            return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
         if programs := self._programs():
             more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""
             named = ", ".join(programs[:NAMED_MAX]) + more
@@ -163,12 +181,14 @@ class FeatureLevel:
             )
         return ""
 
-    def _holds(self) -> list[str]:
-        """Return what each member that holds the level says, as far as this node knows. Thread-safe."""
+    def _holds(self, level: int) -> list[str]:
+        """Return what each member that holds back this level says, as far as this node knows. A member only ever holds
+        back the level of its own release. Thread-safe."""
         engine = self._engine
-        peers = list(engine.peers.values())
+        peers = [peer for peer in list(engine.peers.values()) if _known(peer).level <= level]
         said = [(engine.address_of(peer.address), report.level_hold) for peer in peers if (report := peer.report)]
-        said.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_hold))
+        if self.release.level <= level:
+            said.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_hold))
         return [f"{address} {why}" for address, why in sorted(said) if why]
 
     def _log_blocker(self) -> None:
@@ -193,10 +213,11 @@ class FeatureLevel:
         if engine.transfer.target is not None:
             return
         peers = engine.peers.values()
-        level = OLDEST.level
+        level = OLDEST.level - 1 if self._may_cut_off_programs() else OLDEST.level
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         answered = engine.replication.rounds.answered
-        if all(peer.report and (just_founded or answered.get(peer, 0)) for peer in peers) and not self._holds():
+        all_have_answered = all(peer.report and (just_founded or answered.get(peer, 0)) for peer in peers)
+        if all_have_answered and not self._holds(self.release.level):
             level = min([self.release.level, *(_known(peer).level for peer in peers)])
         if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
@@ -205,16 +226,28 @@ class FeatureLevel:
             identity = engine.store.identity.node_id if engine.machine.level < CONNECT_LEVEL <= level else ""
             engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
 
+    def _may_cut_off_programs(self) -> bool:
+        """Whether a member may still serve programs that can't read the level of `OLDEST` (rule 9)."""
+        if self._engine.store.format.level != OLDEST.level - 1:
+            return False
+        is_unsure = not all(peer.report for peer in self._engine.peers.values())
+        return bool(self._holds(OLDEST.level)) or (is_unsure and self._has_changed_within(LEVEL_WAIT_TIMEOUTS / 2))
+
+    def _has_changed_within(self, election_timeouts: float) -> bool:
+        engine = self._engine
+        return engine.clock() < self._last_change_at + election_timeouts * engine.state.options.election_timeout
+
     # -- writes -------------------------------------------------------------------------------------------------------
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
-        if not self._engine.store.identity.cluster_id or needed <= OLDEST.level:
+        engine = self._engine
+        leader = engine.state.leading_peer
+        is_up_to_older = leader is not None and _known(leader).level == needed > engine.store.format.level
+        is_certain = needed <= OLDEST.level and not is_up_to_older and not self._holds(needed)  # rule 9
+        if is_certain or not engine.store.identity.cluster_id:
             return None  # the write only has to wait for a leader
-        may_rise = (
-            self._engine.clock()
-            < self._last_change_at + LEVEL_WAIT_TIMEOUTS * self._engine.state.options.election_timeout
-        )
+        may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
         return None if may_rise and not self._blocker(needed) else self.why_not(needed)
 
     def why_not(self, needed: int) -> str:
@@ -235,10 +268,12 @@ class FeatureLevel:
 
     def _blocker(self, needed: int) -> str:
         """Return what is known to keep the cluster below this level for more than a moment, or an empty str."""
+        if self.current < OLDEST.level and (holds := self._holds(min(needed, OLDEST.level))):
+            return "; ".join(holds)  # the last upgrade must be finished first
         if old := self._older_than(needed):
             who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
             return f"{self._engine.state.with_addresses(who)}: upgrade replidict there"
-        return "; ".join(self._holds()) if needed > OLDEST.level else ""
+        return "; ".join(self._holds(needed))
 
     def _older_than(self, needed: int) -> list[Peer]:
         peers = sorted(self._engine.peers.values(), key=lambda peer: peer.address)

@@ -67,7 +67,7 @@ class LimitKeeper:
         """`memory` is how many bytes this process may use, if that is known."""
         self._engine, self._level, self._history, self._memory = engine, level, history, memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
-        self._has_warned = self._has_warned_ahead = False
+        self._has_warned = False
         self._refusals = 0
 
     @property
@@ -85,7 +85,6 @@ class LimitKeeper:
         size, refusals = size_of(engine.machine), engine.machine.refused_as_full
         self._fit_history(size)
         if (limit := engine.machine.size_limit) is None:
-            self._warn_ahead(size)
             return
         if refusals > self._refusals and engine.state.is_leader:
             engine.state.warn("a full dict", f"a write was refused with DictFull: {self._describe(size, limit)}")
@@ -102,18 +101,6 @@ class LimitKeeper:
         if memory is not None and options.history_bytes == Options.history_bytes:
             unused = max(_default_limit(options, memory, self._engine.address) - size, 0)
             self._history.most_bytes = min(options.history_bytes, int(memory * HISTORY_SHARE) + unused)
-
-    def _warn_ahead(self, size: int) -> None:
-        """During an upgrade, warn once if the dict will be nearly full as soon as it has a limit."""
-        engine, most = self._engine, self._engine.state.options.max_dict_bytes
-        is_upgrading = self._level.for_next_entry < cmd.LIMITS_LEVEL
-        if is_upgrading and most and size >= WARN_AT * most and not self._has_warned_ahead:
-            self._has_warned_ahead = True
-            logger.warning(
-                "%s: the dict has %s bytes, and from feature level %d on, this node lets it grow to only %s. Before "
-                "you upgrade the last member, delete keys, or give this node more memory or a higher max_dict_bytes",
-                engine.address, f"{size:,}", cmd.LIMITS_LEVEL, f"{most:,}",
-            )  # fmt: skip
 
     def _describe(self, size: int, limit: SizeLimit) -> str:
         smallest = [self._engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]

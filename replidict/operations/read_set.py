@@ -8,7 +8,6 @@ from typing import Any
 
 from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
 from replidict.copy.waiting import Steps, Waiter
-from replidict.machine.commands import TransactUnder
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import summaries, summary
@@ -162,7 +161,7 @@ class ReadSet:
         if limit == 0:
             return []
         is_part = bool(prefix) or limit is not None
-        if is_part and not self.whole and self._machine.level >= TransactUnder.level:
+        if is_part and not self.whole:
             return self._page_of_range(prefix, after, limit, reverse)
         self._widen()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.

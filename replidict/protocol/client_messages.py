@@ -26,6 +26,7 @@ from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
 from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.version import OLDEST
 
 TIMEOUT_MAX = 3600.0  # seconds
 PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in total
@@ -202,7 +203,7 @@ class DiscoverAnswer(_Answer, frozen=True, tag=50):
     report: NodeReport
     members: MembersAre | None = None
     notices: list[SupersedeRequest] = []
-    """From the founder of a recovered cluster: its notice to each old cluster. 0.4.0 sends none."""
+    """From the founder of a recovered cluster: its notice to each old cluster."""
 
 
 class TokensAnswer(_Answer, frozen=True, tag=110):
@@ -241,7 +242,7 @@ PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
 class _Request(msgspec.Struct, frozen=True, array_like=True):
     """The common fields of all requests. `timeout` is in seconds."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = OLDEST.level
     """The feature level of the first release that supports the request."""
     pool: ClassVar[Pool] = "waits"
 
@@ -457,7 +458,6 @@ class SetWithTtlRequest(WriteRequest, frozen=True, tag=22):
 class SetFencedRequest(WriteRequest, frozen=True, tag=44):
     """Store a value, provided that `lock` is held with `token`. The other fields are those of `SetWithTtlRequest`."""
 
-    since = 5
     key: bytes
     value: bytes
     lock: _Name
@@ -479,7 +479,6 @@ def _answer_to_set(request: SetWithTtlRequest | SetFencedRequest) -> type[Condit
 class ListEntriesRequest(Listing, frozen=True, tag=23):
     """List the keys with their values."""
 
-    since = 3
     answer = EntriesAnswer
 
 
@@ -487,7 +486,6 @@ class ExportRequest(_Request, frozen=True, tag=24):
     """Get all entries as of one moment, in order of insertion. If `prefix` is not empty, get only those with str keys
     that begin with it."""
 
-    since = 3
     answer = EntriesAnswer
     pool = "copies"
     prefix: str
@@ -497,7 +495,6 @@ class SetManyRequest(WriteRequest, frozen=True, tag=25):
     """Store several entries with a single command, which the node never splits. `entries` was encoded by
     `encode_entries`."""
 
-    since = 3
     answer = RevisionAnswer
     entries: bytes
 
@@ -505,7 +502,6 @@ class SetManyRequest(WriteRequest, frozen=True, tag=25):
 class DeletePrefixRequest(WriteRequest, frozen=True, tag=26):
     """Remove the str keys that begin with a prefix, as one command."""
 
-    since = 3
     answer = CountAnswer
     prefix: str
 
@@ -513,7 +509,6 @@ class DeletePrefixRequest(WriteRequest, frozen=True, tag=26):
 class GetLimitsRequest(_Request, frozen=True, tag=27):
     """Get the limits on keys and values."""
 
-    since = 3
     answer = LimitsAnswer
     pool = "looks"
 
@@ -522,7 +517,6 @@ class CheckEntriesRequest(_Request, frozen=True, tag=28):
     """Fail if any of these keys already exists with a different value: that value may be a job or a stream entry.
     `entries` is as in `SetManyRequest`."""
 
-    since = 3
     answer = DoneAnswer
     entries: bytes
 
@@ -530,7 +524,6 @@ class CheckEntriesRequest(_Request, frozen=True, tag=28):
 class CheckAccessRequest(_Request, frozen=True, tag=113):
     """Fail unless the client's token may write all these keys. `entries` is as in `SetManyRequest`, without values."""
 
-    since = 5
     answer = DoneAnswer
     pool = "looks"
     entries: bytes
@@ -539,7 +532,6 @@ class CheckAccessRequest(_Request, frozen=True, tag=113):
 class CreateTokenRequest(WriteRequest, frozen=True, tag=110):
     """Add an access token. The client has made it, and sends only its id and verifier (see `token_keys`)."""
 
-    since = 5
     answer = DoneAnswer
     name: _Name
     token_id: _Text
@@ -552,14 +544,12 @@ class CreateTokenRequest(WriteRequest, frozen=True, tag=110):
 class ListTokensRequest(_Request, frozen=True, tag=111):
     """List the access tokens, with a linearizable read."""
 
-    since = 5
     answer = TokensAnswer
 
 
 class RevokeTokenRequest(WriteRequest, frozen=True, tag=112):
     """Revoke an access token. The answer says whether there was one with this name."""
 
-    since = 5
     answer = ConditionAnswer
     name: _Name
 
@@ -567,7 +557,6 @@ class RevokeTokenRequest(WriteRequest, frozen=True, tag=112):
 class ListJobsRequest(_Request, frozen=True, tag=40):
     """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Every entry has a `job`."""
 
-    since = 4
     answer = EntriesAnswer
     pool = "copies"
     prefix: _Name
@@ -577,7 +566,6 @@ class ListJobsRequest(_Request, frozen=True, tag=40):
 class ListQueuesRequest(_Request, frozen=True, tag=42):
     """List the prefixes of all queues in this node's copy, encoded as keys."""
 
-    since = 4
     answer = KeysAnswer
     pool = "lists"
 
@@ -585,7 +573,6 @@ class ListQueuesRequest(_Request, frozen=True, tag=42):
 class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
     """Retry a failed job, or cancel a job. The answer says whether there was such a job."""
 
-    since = 4
     answer = ConditionAnswer
     prefix: _Name
     number: Number
@@ -596,7 +583,6 @@ class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
     """Remove a key if its value has this revision. `revision` is not a field of `DeleteRequest`, because earlier
     releases would ignore it and remove the key anyway."""
 
-    since = 4
     answer = ConditionAnswer
     key: bytes
     revision: Number
@@ -606,7 +592,6 @@ class DiscoverRequest(_Request, frozen=True, tag=50):
     """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
     its address and, unless it only asks for `DiscoverAnswer.notices`, its cluster."""
 
-    since = 4
     answer = DiscoverAnswer
     pool = "looks"
     founding: Founding | None = None

@@ -27,9 +27,6 @@ from replidict.status import Member, Status
 
 VERSION = 1
 
-EFFECTS_LEVEL = 5
-"""From this feature level on, every member can send `Effects`."""
-
 ROLLED_BACK = "Its directories may have been replaced with older copies. Close this dict, and open or connect it again"
 """The end of the error for a process whose copy has entries that its cluster has lost."""
 
@@ -154,9 +151,9 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     level: int | None = None
     """The highest feature level that the process supports. Releases before 0.5.0 don't send it."""
     term_id: str | None = None
-    """The id of the term of the entry `applied` (see `machine.term_ids`). None before release 0.5.0."""
+    """The id of the term of the entry `applied` (see `machine.term_ids`), if it is known."""
     subscribe: Subscribe | None = None
-    """Asks for `Effects` instead of the log. Below `EFFECTS_LEVEL`, a process without a copy gets the log anyway."""
+    """Asks for `Effects` instead of the log. At feature level 4, a node of release 0.5.0 sends the log anyway."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -371,8 +368,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     already be hidden from readers."""
     frees_room: bool = False
     """Whether the node is still deleting the rows of removed keys."""
-    serves_urgent: bool = False
-    """Whether the node understands `Renew` and side connections, which those before release 0.5.0 don't."""
+    serves_urgent: bool = True
+    """Always True. Without it, a program of release 0.5.0 uses neither `Renew` nor side connections."""
     loaded_at: int | None = 0
     """A copy has the cluster's data from this index on. None if the node is a new member that doesn't have it yet."""
 
@@ -420,8 +417,8 @@ class Pong(_AttachMessage, frozen=True, tag=10):
     age: float
     """A copy that has applied the log up to `index` includes every write that was acknowledged at least this many
     seconds before the node made this message."""
-    applied: int | None = None
-    """The index of the last entry that the node has applied. None before release 0.5.0."""
+    applied: int
+    """The index of the last entry that the node has applied."""
 
 
 class Renewed(_AttachMessage, frozen=True, tag=11):

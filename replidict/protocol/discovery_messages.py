@@ -62,5 +62,4 @@ class NodeReport(msgspec.Struct, frozen=True, array_like=True):
     withdrawn: Number = 0
     """The node has withdrawn all its proposals up to this number."""
     zone: _Text = ""
-    """Release 0.4.0 sends neither this field nor the next."""
     leader_priority: Number = 1

@@ -109,7 +109,7 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     disk_full: bool = False
     """Whether the cluster has no room for more values (see `RaftState.has_room`)."""
     failure_tolerance: Number | None = None
-    """How many more voters can be lost (see `raft.failure_tolerance`). Not sent by release 0.4.0."""
+    """How many more voters can be lost (see `raft.failure_tolerance`)."""
 
     def __post_init__(self) -> None:
         """Refuse entries that can't come from a leader's log. Indexes must be consecutive, and terms must neither
@@ -256,7 +256,7 @@ class MembersAre(_Message, frozen=True, tag=15):
     voter: bool = True
     """False if the sender was started with `discover` and `voter=False`."""
     zone: Name = ""
-    """The sender's `zone`, if it has one. Release 0.4.0 sends neither this field nor the next."""
+    """The sender's `zone`, if it has one."""
     closing: bool = False
     """Whether the sender is closing. It sends this message again when it begins to."""
 
@@ -344,7 +344,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outlived: Names
     """The ids of other processes of that member. This process has answered since they were started."""
     address: Name = ""
-    """Where this process listens. Not sent by release 0.4.0."""
+    """Where this process listens."""
 
 
 class Acknowledged(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -366,7 +366,7 @@ class LinksAre(_Message, frozen=True, tag=20):
     refused: Annotated[dict[Name, Processes], msgspec.Meta(max_length=MEMBERS_MAX)]
     """The processes that the sender has refused because their member was already connected, by address."""
     level_hold: Why = ""
-    """Why the sender holds the feature level, as a sentence without its subject. Not sent by release 0.4.0."""
+    """Why the sender holds the feature level, as a sentence without its subject."""
     acknowledged: Annotated[dict[Name, Acknowledged], msgspec.Meta(max_length=2 * MEMBERS_MAX)] = {}
     """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
     closing: Annotated[dict[Name, Name], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
@@ -376,7 +376,7 @@ class LinksAre(_Message, frozen=True, tag=20):
 
 
 class Archived(_Message, frozen=True, tag=21):
-    """Sent regularly by the member that uploads (see `node.archiving`). Release 0.4.0 doesn't know it."""
+    """Sent regularly by the member that uploads (see `node.archiving`)."""
 
     index: Number
     """The archive has every change to the dict up to this entry, unless that is in a gap."""

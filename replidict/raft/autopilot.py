@@ -45,9 +45,6 @@ from replidict.runtime.threads import Call
 
 logger = Logger(__name__)
 
-CLOSING_LEVEL = 5
-"""The leader reacts to a node that is closing if the leader's release has this level, whatever that of the cluster."""
-
 FORGOTTEN_MAX = 256
 """How many forgotten members may come back. With more, the configuration might not fit into the message that a
 non-member is sent."""
@@ -190,10 +187,6 @@ class _Callback:
     began: float
     obstacle: str
     """What the newcomer is told until a call reaches it."""
-
-
-def _knows_closing(peer: Peer) -> bool:
-    return peer.release is None or peer.release.level >= CLOSING_LEVEL
 
 
 class Autopilot:
@@ -352,10 +345,8 @@ class Autopilot:
 
     def _is_needed(self, autopilot: AutopilotState) -> bool:
         """Whether this node, which is closing, still has to hand over leadership or its vote."""
-        state, members, leader = self._state, self._state.members, self._state.leading_peer
+        state, members = self._state, self._state.members
         if state.address not in members.voters | state.committed_members.voters:
-            return False
-        if leader is not None and not _knows_closing(leader):
             return False
         if members.index > state.commit_index or (state.is_leader and self._heirs()):
             return True
@@ -369,12 +360,10 @@ class Autopilot:
         return frozenset(peer.address for peer in peers if not peer.closing and self._is_alive(peer))
 
     def _heirs(self) -> frozenset[str]:
-        """Leader: return the voters to which this node could hand over before it stops. A leader of the previous
-        release would not move this node's vote, so it is a choice only if there is no standby."""
+        """Leader: return the voters to which this node could hand over before it stops."""
         members, peers, staying = self._state.members, self._state.peers, self._staying()
         voters = (peers[address] for address in staying & members.voters)
-        able = (peer for peer in voters if peer.connected and peer.health.is_well)
-        return frozenset(peer.address for peer in able if _knows_closing(peer) or not staying & members.standbys)
+        return frozenset(peer.address for peer in voters if peer.connected and peer.health.is_well)
 
     # -- nodes that call ----------------------------------------------------------------------------------------------
 

@@ -54,7 +54,7 @@ class FailureTolerance:
         leader, counted = state.leading_peer, state.failure_tolerance
         if leader is None or (report := leader.report) is None:
             return 0
-        # The leader reports a lost connection before its next count. With release 0.4.0, that is all it reports.
+        # The leader reports a lost connection before its next count.
         at_most = tolerated(state.members.voters, {leader.address, *report.links}, self._links.down())
         return at_most if counted is None else min(counted, at_most)
 

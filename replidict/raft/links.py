@@ -14,9 +14,12 @@ Rules:
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from replidict.protocol.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
+from replidict.version import LEVEL
 
 
 class Links:
@@ -66,7 +69,9 @@ class Links:
         )
         for peer in peers:
             if peer.connected and peer.report_sent != report:
-                if self._outbox.send(peer, report):
+                # An older release would take this node's hold for one on its own level, and never reach that.
+                is_older = peer.release is not None and peer.release.level < LEVEL
+                if self._outbox.send(peer, replace(report, level_hold="") if is_older else report):
                     peer.report_sent = report
                 else:
                     self.changed = True

@@ -98,7 +98,6 @@ class NodeLink(ABC):
         for a report."""
         self._route: int | None = None
         """The number of the node's route to the leader, as last reported on this connection."""
-        self._serves_urgent = False
         self._machine = machine
         self._inherited: tuple[int, str | None] = 0, None  # in a forked child, the parent's `position`
         self._unverified = 0  # the index that the current connection has yet to confirm (rule 3)
@@ -212,8 +211,8 @@ class NodeLink(ABC):
 
     def post_urgently(self, message: msg.Urgent) -> bool:
         """Send a message so that it doesn't wait behind bulk data. It may be lost without notice. Returns False if
-        there is no node, or if its release doesn't support this."""
-        if not self.accepted or not self._serves_urgent:
+        there is no node."""
+        if not self.accepted:
             return False
         self._send_urgently(msg.encode(message))
         return True
@@ -246,7 +245,6 @@ class NodeLink(ABC):
         if self.connection is not None:
             self.connection.close()
         self.connection, self.accepted, self._route = None, False, None
-        self._serves_urgent = False
         self.copy.on_disconnected()
         requests, self._requests = self._requests, {}
         for answer in requests.values():
@@ -255,7 +253,6 @@ class NodeLink(ABC):
     def on_status(self, message: msg.NodeStatus) -> None:
         """Store a status report from the node."""
         self.last_status, self._route = message, message.route
-        self._serves_urgent = message.serves_urgent
         self.reported.set()
         if message.route is not None and self._unverified:
             self.ask(lambda index: None)

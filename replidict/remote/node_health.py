@@ -44,10 +44,9 @@ class NodeHealth:
         if pong.echo < self._echo:
             return  # it was overtaken on the side connection
         self._echo = pong.echo
-        applied = pong.index if pong.applied is None else pong.applied
         if pong.age <= RECENT:
             self._note_current(pong.index)
-        if pong.age <= RECENT or (self._read_index is not None and applied >= self._read_index):
+        if pong.age <= RECENT or (self._read_index is not None and pong.applied >= self._read_index):
             self.doubted_at = self._read_index = None
         elif self.doubted_at is None:
             self.doubted_at = now

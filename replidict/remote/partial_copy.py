@@ -8,8 +8,8 @@ Rules:
 3. New watches and pins are sent before any later write or read, so that they include its effect.
 4. After reconnecting, the process gets its keys, leases and requests again, and repeats its unanswered writes and
    queries. Its watches continue from the history of the new node.
-5. If the first node sends the whole state instead, the cluster can't serve effects yet. The copy then has all keys for
-   good, and behaves like any `RemoteCopy`.
+5. A node of release 0.5.0 sends the log instead while its cluster is at feature level 4. The process ignores that, and
+   connects again once the level has risen.
 6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
 7. With an access token, the copy has only what that may read. When the node says that the token has ended, it stops.
 """
@@ -30,7 +30,7 @@ from typing_extensions import override
 from replidict.copy import effects as fx
 from replidict.copy.queries import pack_text
 from replidict.copy.watch_history import Cursor, Interest
-from replidict.errors import AccessDenied, ReplidictError, StorageError
+from replidict.errors import AccessDenied, ReadTimeout, ReplidictError
 from replidict.machine.access.guard import LEASES_MAX
 from replidict.machine.access.rights import Access
 from replidict.machine.codec import Codec
@@ -46,6 +46,7 @@ from replidict.remote.remote_watches import RemoteWatches
 from replidict.runtime.logging_thread import Logger
 from replidict.status import Status
 from replidict.transport.framing import WireError
+from replidict.version import OLDEST
 
 logger = Logger(__name__)
 
@@ -54,7 +55,7 @@ class PartialCopy(RemoteCopy):
     """The copy of one attached or connected process, with only some keys."""
 
     reads: RemoteReads
-    may_be_partial = True
+    prefixes: tuple[str, ...]
 
     def __init__(
         self,
@@ -84,7 +85,8 @@ class PartialCopy(RemoteCopy):
         self._standings: dict[int, fx.Standing] = {}
         self._series: set[str] = set()
         self._token_ended: AccessDenied | None = None
-        self._standing_in_machine, self.locks.standing_of = self.locks.standing_of, self._standing_of
+        self._waits_for_level = False  # rule 5
+        self.locks.standing_of = self._standing_of
 
     @override
     def restart_after_fork(self, wake: Callable[[], None]) -> None:
@@ -99,6 +101,10 @@ class PartialCopy(RemoteCopy):
         return super().is_receiving_state or (bool(self._update) and not self.reads.is_served)
 
     @override
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        return ReadTimeout(self._why_not_served()) if self._waits_for_level else super().copy_timeout(seconds)
+
+    @override
     def status(self) -> Status:
         status, progress = super().status(), self._progress
         if progress is None:
@@ -109,8 +115,6 @@ class PartialCopy(RemoteCopy):
 
     @override
     def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
-        if self.prefixes is None:
-            return super().cursor(interest, wake, after)
         cursor = self._watches.open(interest, wake, after)
         self._wake()
         return cursor
@@ -121,8 +125,6 @@ class PartialCopy(RemoteCopy):
 
     @override
     def pin(self, key: bytes) -> Callable[[], object]:
-        if self.prefixes is None:
-            return super().pin(key)
         number = self._next_number()
         self._pins[number] = key
         self._new_pins.append(number)
@@ -131,8 +133,6 @@ class PartialCopy(RemoteCopy):
     @override
     def lease_has_keys(self, lease: int) -> bool:
         """Only pinned keys count."""
-        if self.prefixes is None:
-            return super().lease_has_keys(lease)
         rows = map(self.machine.items.get, self._pinned)
         return any(isinstance(row, fx.Row) and row.lease == lease for row in rows)
 
@@ -145,7 +145,7 @@ class PartialCopy(RemoteCopy):
     @property
     @override
     def known_series(self) -> Collection[str]:
-        return super().known_series if self.prefixes is None else self._series
+        return self._series
 
     @override
     def note_series(self, prefix: str) -> None:
@@ -157,16 +157,12 @@ class PartialCopy(RemoteCopy):
         return standing.token is not None or standing.reserved
 
     def _standing_of(self, request: int, lock_name: str | None) -> fx.Standing:
-        if self.prefixes is None:
-            return self._standing_in_machine(request, lock_name)
         return self._standings.get(request) or fx.Standing(request, taken_away=self.why_taken_away(request))
 
     # -- messages to the node -----------------------------------------------------------------------------------------
 
     @override
-    def subscription(self) -> msg.Subscribe | None:
-        if self.prefixes is None:
-            return None
+    def subscription(self) -> msg.Subscribe:
         self._forget_ended()
         self._new_pins.clear()
         prefixes = [*map(pack_text, self.prefixes)]
@@ -186,8 +182,7 @@ class PartialCopy(RemoteCopy):
     @property
     def _must_subscribe(self) -> bool:
         """Whether there are new watches or pins, and a node that can be told of them."""
-        is_served = self.prefixes is not None and self.has_state and self.link.accepted
-        return is_served and bool(self._new_pins or self._watches.new)
+        return self.has_state and self.link.accepted and bool(self._new_pins or self._watches.new)
 
     def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
         pins = [(number, self._pins[number]) for number in numbers if number in self._pins]
@@ -202,8 +197,7 @@ class PartialCopy(RemoteCopy):
                 self._pins.pop(number, None)
             ended = self._pinned - {*map(canonical_key, [*self._pins.values()])}
             self._pinned -= ended
-            if self.prefixes is not None:
-                self.machine.mirror({key: None for key in ended if not self.copies(key)}, self.machine.revision)
+            self.machine.mirror({key: None for key in ended if not self.copies(key)}, self.machine.revision)
         return numbers + self._watches.take_closed() + self.reads.take_abandoned()
 
     @override
@@ -220,7 +214,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def _hide_expired(self) -> bool:
-        return self.prefixes is None and super()._hide_expired()
+        return False
 
     # -- messages from the node ---------------------------------------------------------------------------------------
 
@@ -228,12 +222,13 @@ class PartialCopy(RemoteCopy):
     def on_disconnected(self) -> None:
         super().on_disconnected()
         self._update = []
+        self._waits_for_level = False
         self.reads.on_disconnected()
         self._watches.on_disconnected()
 
     @override
     def on_message(self, message: msg.ForCopy) -> None:
-        if isinstance(message, msg.Effects) and self.prefixes is not None:
+        if isinstance(message, msg.Effects):
             for effect in decoded(fx.decode_effects, message.effects):
                 if type(effect) is fx.Page:
                     self.reads.on_page(effect)
@@ -248,9 +243,13 @@ class PartialCopy(RemoteCopy):
             self.prefixes = self._wanted = self.access.visible(*self._wanted)
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
-        elif isinstance(message, msg.StateHeader | msg.Entries) and self.prefixes is not None:
-            self._copy_everything()
-        elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()) and self.prefixes is not None:
+        elif isinstance(message, msg.StateHeader | msg.Rows | msg.Entries):
+            self._wait_for_level()
+            return
+        elif isinstance(message, msg.NodeStatus) and self._waits_for_level:
+            if message.status.feature_level >= OLDEST.level:
+                raise WireError("closed", "the feature level has risen")
+        elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
             self.link.post(msg.Cancel(ended))
         super().on_message(message)
 
@@ -263,22 +262,16 @@ class PartialCopy(RemoteCopy):
                     self.proposals.on_outcome(_outcome_of(outcome))
             self.proposals.on_session_ended()
 
-    def _copy_everything(self) -> None:
-        """Handle a node that sends the log (rule 5)."""
-        if self.has_state:
-            raise StorageError(
-                f"the node {self.link.address} runs an older release of replidict now, which can't serve copy=: "
-                "upgrade it, or open this dict again"
-            )
-        logger.warning(
-            "%s: this process copies the whole dict, in spite of copy=, because the cluster is not at feature level %d "
-            "yet. Upgrade all members and programs, and then open this dict again",
-            self.link.address,
-            msg.EFFECTS_LEVEL,
+    def _wait_for_level(self) -> None:
+        if not self._waits_for_level:
+            self._waits_for_level = True
+            logger.warning("%s", self._why_not_served())
+
+    def _why_not_served(self) -> str:
+        return (
+            f"copy= needs feature level {OLDEST.level}, which the cluster of {self.link.address} has not reached, "
+            f"because {self.feature_level.waits_for or 'its last upgrade is not finished'}"
         )
-        self.prefixes, self.reads.asks_node = None, False
-        if self.read_only is not None:
-            self.reads.become_read_only(self.read_only)
 
     def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
         machine, before = self.machine, self._progress

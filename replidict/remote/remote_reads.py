@@ -48,25 +48,18 @@ class RemoteReads(Reads):
         self._sent: dict[int, Read] = {}
         self.recent: dict[bytes, bytes] = {}
         """Some values that were recently read, by their encoded keys. Any thread may look them up."""
-        self.asks_node = True
-        """False if the copy has all keys after all. It then uses read indexes, like any other."""
 
     @property
     @override
     def waiting(self) -> bool:
-        if not self.asks_node:
-            return super().waiting
         return bool(self.new) and self.is_served and len(self._sent) < IN_FLIGHT
 
     @override
     def next_deadline(self) -> float:
-        return inf if self.asks_node else super().next_deadline()
+        return inf
 
     @override
     def step(self) -> None:
-        if not self.asks_node:
-            super().step()
-            return
         while self.waiting:
             if not (read := self.new.popleft()).abandoned:
                 self._send(read)
@@ -121,8 +114,6 @@ class RemoteReads(Reads):
     @override
     def become_read_only(self, error: ReplidictError) -> None:
         """The node still answers plain reads, and refuses the others itself."""
-        if not self.asks_node:
-            super().become_read_only(error)
 
     @override
     def stop(self, failure: ReplidictError) -> None:

@@ -288,8 +288,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def _close_session(self, process: _Process) -> None:
         """Close the session of a process that has ended without doing so itself."""
-        machine = self._node.machine
-        if process.leaves is None and process.session in machine.sessions and machine.level >= cmd.CloseSession.level:
+        if process.leaves is None and process.session in self._node.machine.sessions:
             self._node.leases.submit_until_applied(cmd.CloseSession(process.session))
 
     def _handle_disconnects(self) -> None:

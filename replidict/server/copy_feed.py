@@ -146,11 +146,9 @@ class CopyFeed(ABC, Generic[Served]):
         self._request_full_step()
 
     def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None) -> None:
-        """Begin to send the log or, if the process has asked for them, effects. A new member has not applied any level
-        yet, so only the level of the previous release shows that other members may be unable to send effects."""
+        """Begin to send the log or, if the process has asked for them, effects."""
         process.is_fed = True
-        may_get_log = process.token is None and process.sent < 0
-        if subscribe is not None and not (may_get_log and self._node.machine.level == msg.EFFECTS_LEVEL - 1):
+        if subscribe is not None:
             process.effects = self._new_effects(process)
             self._effects.add(process.effects)
             with _checked():
@@ -438,7 +436,6 @@ class CopyFeed(ABC, Generic[Served]):
             disk_full=full,
             expired=expired,
             frees_room=engine.forwarding.frees_room,
-            serves_urgent=True,
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
         )
         # Only full copies hide expired keys, and they are always due.

@@ -26,7 +26,6 @@ from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
 from replidict.protocol.discovery_messages import Founding, NodeReport
-from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.runtime.logging_thread import Logger, LogThrottle
@@ -192,13 +191,13 @@ class Discovery(HelperThread):
         if client.node_id == self._node.store.identity.node_id and client.node_address != self._address:
             # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
             return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
-        if _is_other(client.cluster_id, self._node) and client.level >= MOVING_LEVEL:
+        if _is_other(client.cluster_id, self._node):
             self._fetch_notices(client)
         other = (
             _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
         )
         is_needed = engine.state.leader is None if client.cluster_id == own else other is not None and other.stays
-        if is_needed and client.level >= DiscoverRequest.since:
+        if is_needed:
             answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
             if answer.members is not None and answer.report.cluster_id == own:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))

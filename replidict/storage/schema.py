@@ -127,7 +127,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     acknowledged: dict[str, Acknowledged] = {}
     """What members had stored when their last connection ended, by node id."""
     met_older: bool = True
-    """Whether a release in which members can't move has written this file, or was a peer of this node."""
+    """Whether a release in which members can't move has written this file, or was a peer under release 0.5.0."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -328,7 +328,7 @@ def _number_of_now() -> int:
 # 1. The format depends on the highest feature level in the file's log. When the node writes a log entry that raises the
 #    level, or installs a snapshot with a higher level, the same transaction also upgrades the file. From then on, older
 #    releases refuse to open the file, because they would misread it. Until then, the node can be downgraded to an older
-#    release. A file that is restored from a backup has the latest format from the start.
+#    release. A restored file has the level of its backup, but at least that of the previous release.
 # 2. Format 1 is that of release 0.1.0. From level 2 on, the format of each level has an even number (level 2: 2, level
 #    3: 4). These formats also have a table `kept`, whose named rows contain the replicated state other than keys and
 #    sessions.

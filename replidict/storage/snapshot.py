@@ -26,7 +26,7 @@ from replidict.storage.directory import FILE_NAME, Directory, InitialState, chec
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
 from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
-from replidict.version import LEVEL
+from replidict.version import OLDEST
 
 # -- snapshot ---------------------------------------------------------------------------------------------------------
 #
@@ -296,8 +296,11 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
 
     def fill(db: sqlite3.Connection) -> None:
         db.execute("BEGIN")
-        schema.FileFormat(db).upgrade_to(LEVEL)  # the node would do this at its start, because it is the only member
+        file_format = schema.FileFormat(db)
+        file_format.upgrade_to(OLDEST.level)  # not higher, because the node may be started with `max_feature_level`
         applied = write_rows(db)
+        for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
+            file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
         revision = schema.later_number(applied.revision)
         applied = msgspec.structs.replace(
             applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db)

@@ -26,6 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from replidict.errors import StorageError
+from replidict.machine.commands import raises_level
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.member_names import MOVING_LEVEL
@@ -194,12 +195,6 @@ class Store:
         """Set what another member is known to have stored. The next `commit` writes it."""
         self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
 
-    def note_peer(self, level: int) -> None:
-        """Record that the release of a peer supports this feature level, for `may_move`. The next `commit` writes
-        it."""
-        if level < MOVING_LEVEL and not self.pins.met_older:
-            self._set_pins(met_older=True)
-
     def _set_pins(self, **changes: object) -> None:
         self.pins = replace(self.pins, **changes)
         self.term_pending = True
@@ -318,7 +313,7 @@ class Store:
         return (
             not self.term_pending
             and self.log.cut_from is None
-            and self.format.level == LEVEL  # otherwise an entry may upgrade the file
+            and (self.format.level == LEVEL or not any(raises_level(entry.command) for entry in self.log.appended))
             and len(self.log.appended) <= schema.ONE_STATEMENT
             and self.log.appended_bytes <= large_values.LARGE_BYTES
         )

@@ -1,4 +1,4 @@
-"""The layers below a `WireSession` (see `handshake`): frames, the tags that authenticate them, and TLS in memory.
+"""The layers below a `WireSession` (see `handshake`): frames, and TLS in memory.
 
 Rules:
 
@@ -10,7 +10,6 @@ Rules:
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol
 
@@ -18,8 +17,6 @@ from replidict.security import certificate_is_for
 
 if TYPE_CHECKING:
     import ssl
-
-TAG_BYTES = 16
 
 _RECORD = 16 * 1024  # the largest TLS record
 
@@ -104,23 +101,6 @@ class FrameReader:
 def frame(body: bytes) -> bytes:
     """Return a frame: the length, followed by `body`."""
     return len(body).to_bytes(4, "big") + body
-
-
-class Seal:
-    """Computes the tags for one direction of a session with release 0.4.0, whose secret doesn't encrypt. A tag is the
-    keyed BLAKE2b hash (RFC 7693) of a counter and the body."""
-
-    def __init__(self, key: bytes) -> None:
-        self._keyed = hashlib.blake2b(key=key, digest_size=TAG_BYTES)
-        self._count = 0
-
-    def tag(self, body: bytes | bytearray | memoryview) -> bytes:
-        """Return the tag of `body`. Call this once for each body, in the order in which they are sent or received."""
-        mac = self._keyed.copy()
-        mac.update(self._count.to_bytes(8, "big"))
-        mac.update(body)
-        self._count += 1
-        return mac.digest()
 
 
 class TlsPipe:

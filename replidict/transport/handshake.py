@@ -19,7 +19,7 @@ from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Proces
 from replidict.security import Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
-from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame
+from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
 from replidict.transport.proofs import Side, origin_of, sides_of, token_refusal_mac, transcript_of
 from replidict.version import OLDEST, THIS, Release
 
@@ -65,7 +65,7 @@ class Hello(Preamble, frozen=True, tag=1):
     last_index: Number = NUMBER_MAX
     """The index of the last entry in the sender's log."""
     encrypts: bool = False
-    """Whether the sender can start TLS after the `Hello` frames, for a secret or a token."""
+    """Always sent as True. Otherwise, release 0.5.0 would not start TLS for a secret."""
     token_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """The id of the token with which a client is going to authenticate."""
     max_frame_bytes: Number = FRAME_MAX
@@ -131,9 +131,7 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # 2. The session yields no message before both sides have accepted each other. Invalid data raises `WireError`, and
 #    after that the session yields nothing more.
 # 3. The callbacks `admit` and `farewell` are called only for an authenticated peer.
-# 4. With a secret or a token, everything after the `Hello` frames is encrypted. Only a peer with release 0.4.0 and the
-#    secret gets plain text. Then every body after the proofs ends in a tag, which authenticates the body and its
-#    position in the stream. The proofs cover both `Hello` frames, so nobody else can make a peer look like 0.4.0.
+# 4. With a secret or a token, everything after the `Hello` frames is encrypted.
 # 5. The first two fields of `Hello` never change, so that any two versions can tell that they are incompatible.
 # 6. A client (see `client_messages`) connects without an address or a node id. It authenticates like a node, but its
 #    certificate may be for any name, it need not know the cluster id, and it can only send requests. An authenticated
@@ -175,8 +173,6 @@ _REFUSALS = frozenset(
 
 _CREDENTIALS = frozenset({"secret", "mode", "certificate", "name", "tls"})
 """The error codes that mean that a secret or certificate is missing or wrong."""
-
-_NO_TOKENS = "this node runs replidict 0.4.0 or earlier, which has no access tokens: upgrade all members"
 
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
@@ -247,8 +243,7 @@ def _undecoded(body: bytearray) -> bytearray:
 class WireSession:
     """The session of one connection: first the handshake, then messages.
 
-    `take_output` and `seal` return frames. The owner of the session must encrypt them with `encrypt`, and send them in
-    the same order.
+    The owner of the session must encrypt all frames with `encrypt`, and send them in the same order.
 
     Args:
         me: This side's identity.
@@ -295,8 +290,6 @@ class WireSession:
         """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None
         self.output: list[bytes] = []
-        self.is_signed = False
-        """Whether the frames carry tags instead of being encrypted (rule 4)."""
         self._me, self._security, self._called = me, security, called
         self._keys, self._certificate = keys, certificate
         self._verifier = b""  # that of the peer's token
@@ -315,8 +308,6 @@ class WireSession:
         self._hello: bytes = encode(hello)
         self._peers_hello = self._transcript = b""
         self._sides: tuple[Side, Side] | None = None  # this side, and what is expected from the peer
-        self._send: Seal | None = None
-        self._receive: Seal | None = None
         self.heard = False
         """Whether the peer has sent anything."""
         self.incomplete = False
@@ -407,18 +398,10 @@ class WireSession:
         self._reader.forget()
 
     def take_output(self) -> list[bytes]:
-        """Return the frames that the session itself has generated. The caller must send them before any frame that is
-        sealed later."""
+        """Return the frames that the session itself has generated. The caller must send them before any other
+        frame."""
         taken, self.output = self.output, []
         return taken
-
-    def seal(self, framed: bytes) -> bytes:
-        """Append the tag to a frame if the session `is_signed`, and otherwise return the frame unchanged. The tags are
-        numbered, so the caller must send every sealed frame, in order."""
-        if self._send is None:
-            return framed
-        body = memoryview(framed)[4:]
-        return b"".join(((len(body) + TAG_BYTES).to_bytes(4, "big"), body, self._send.tag(body)))
 
     def encrypt(self, data: bytes | memoryview) -> bytes | memoryview:
         """Encrypt bytes for the network. The result also includes anything TLS itself has to send, so `data` may be
@@ -453,22 +436,15 @@ class WireSession:
             self._on_hello(body)
             return False
         if self.state is SessionState.AWAIT_PROOF:
-            proof = self._read(body)
-            if calling:
-                self._begin_tags()
-            self._check_proof(proof)
+            self._check_proof(self._read(body))
             if not calling:
                 self._send_proof()
-                self._begin_tags()
                 self.state = SessionState.AWAIT_PING
                 return False
-            self.output.append(self.seal(frame(PING)))
-        else:
-            if self._receive is not None:
-                self._verify(body)
-            if body != PING:
-                self._read(body)
-                raise WireError("protocol", "the handshake did not end in a ping")
+            self.output.append(frame(PING))
+        elif body != PING:
+            self._read(body)
+            raise WireError("protocol", "the handshake did not end in a ping")
         if self.farewell is not None:
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         elif self.token_id is not None or (self.is_client and not self.keeps_copy):
@@ -487,7 +463,7 @@ class WireSession:
                 self.names_token = True
                 return
             self._send_hello()
-        if self._security.mode == "secret" and hello.encrypts:
+        if self._security.mode == "secret":
             self.state = SessionState.AWAIT_TLS
             if self._called is not None:
                 self._begin_tls(self._security.client)
@@ -507,15 +483,10 @@ class WireSession:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
             key = self._keys[0] if self._keys else security.stretch(self.peer.cluster_id)
-            self._sides = sides_of(key, transcript, self.tls is not None)
+            self._sides = sides_of(key, transcript)
         else:
             self._sides = Side(), Side()
         self._send_proof()
-
-    def _begin_tags(self) -> None:
-        """From here on, frames are tagged, unless they are encrypted or there is no secret."""
-        if self._sides is not None and self._sides[0].tag_key:
-            self.is_signed, self._send, self._receive = True, Seal(self._sides[0].tag_key), Seal(self._sides[1].tag_key)
 
     def _send_hello(self) -> None:
         self.output.append(frame(self._hello))
@@ -551,8 +522,6 @@ class WireSession:
                 code = "duplicate"
             if isinstance(message, TokenRefused):
                 self._refusal_macs = message.mac, message.origin_mac
-            if code == "mode" and self._security.token is not None:  # later releases take a token in every mode
-                raise WireError(code, _NO_TOKENS)
             raise WireError(code, printable(message.text), by_peer=True)
         return message
 
@@ -607,21 +576,17 @@ class WireSession:
         """Refuse a peer that protects the connection in another way than this side."""
         security, me = self._security, self._me.address or "this client"
         if security.token is not None:
-            if not hello.encrypts:
-                self._refuse("mode", _NO_TOKENS)
-        elif hello.token_id and self._called is None:
+            return  # a node takes a token in every mode
+        if hello.token_id and self._called is None:
             if hello.address or hello.node_id:
                 self._refuse("token", "a token is for programs: a member needs secret= or tls=")
-            if self.tls is not None or not hello.encrypts:
+            if self.tls is not None:
                 raise WireError("protocol", "the holder of a token must begin TLS after the hellos")
         elif security.mode == "tls" and self.tls is None:
             self._refuse_for_tls()
         elif hello.mode != security.mode:
             self._refuse("mode", f"{me} is in mode {security.mode!r} and {it} in mode {hello.mode!r}: give nodes and "
                          "clients the same tls= or secret=")  # fmt: skip
-        elif security.mode == "secret" and security.require_encryption and not hello.encrypts:
-            self._refuse("mode", f"{me} has require_encryption=True, and {it} runs replidict {hello.release.version}, "
-                         "whose secret= doesn't encrypt: upgrade it")  # fmt: skip
 
     def _check_name(self, address: str) -> None:
         """Refuse the peer if `address` is invalid or doesn't match the peer's TLS certificate."""
@@ -667,20 +632,10 @@ class WireSession:
         """Return this side and the initiator's, for each secret that this side accepts."""
         if self._security.mode != "secret":
             return [(Side(), Side())]
-        return [sides_of(key, self._transcript, self.tls is not None)[::-1] for key in self._keys]
-
-    def _verify(self, body: bytearray) -> None:
-        """Check and remove the tag of a body."""
-        assert self._receive is not None
-        tag = body[-TAG_BYTES:]
-        del body[-TAG_BYTES:]
-        if not hmac.compare_digest(tag, self._receive.tag(body)):
-            raise WireError("tag", "a frame was forged, changed, repeated or lost on the way")
+        return [sides_of(key, self._transcript)[::-1] for key in self._keys]
 
     def _message(self, body: bytearray) -> Received | None:
         """Return the message in a body, or None if it is a ping."""
-        if self._receive is not None:
-            self._verify(body)
         if len(body) > 1:
             try:
                 return self._decode(body)
@@ -706,7 +661,7 @@ class WireSession:
         return self._end_with(TokenRefused("token", text, mac, origin_mac))
 
     def _end_with(self, refusal: Refused) -> WireError:
-        self.output.append(self.seal(frame(encode(refusal))))
+        self.output.append(frame(encode(refusal)))
         self.state = SessionState.FAILED
         return WireError(refusal.code, refusal.text)
 

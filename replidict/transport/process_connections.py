@@ -90,8 +90,6 @@ class OutgoingConnection(ProcessConnection):
             return False
         if self._security.token is not None:
             self.max_bytes = session.peer.max_frame_bytes
-        if session.is_signed:
-            self._security.warn_of_plain_text(f"the node {session.peer.address}")
         self._connection.on_message = self._on_message
         return True
 

@@ -7,9 +7,9 @@ fresh nonce, so a proof is of no use in another connection. If somebody in betwe
 a certificate of their own, the two sides get different transcripts, and refuse each other's proofs. This is the channel
 binding `tls-server-end-point` (RFC 5929), as in SCRAM-SHA-256-PLUS.
 
-From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives three keys for each side. One is for the
+From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives two keys for each side. One is for the
 proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused.mac`, which is computed in the same
-way. The third is for the tags of a connection with release 0.4.0, which has no TLS and so no certificate.
+way.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ class Side(NamedTuple):
 
     proof: bytes = b""
     refusal_mac: bytes = b""
-    tag_key: bytes = b""
 
 
 def transcript_of(parts: Iterable[bytes]) -> bytes:
@@ -35,19 +34,12 @@ def transcript_of(parts: Iterable[bytes]) -> bytes:
     return hashlib.sha256(b"".join(map(frame, parts))).digest()
 
 
-def sides_of(key: bytes, transcript: bytes, encrypted: bool) -> tuple[Side, Side]:
+def sides_of(key: bytes, transcript: bytes) -> tuple[Side, Side]:
     """Return the initiator's side and the acceptor's."""
-    version = b"replidict 2 " if encrypted else b"replidict 1 "
 
     def side(name: bytes) -> Side:
-        proof, refusal, tags = (
-            hkdf(key, transcript, version + name + use) for use in (b" proof", b" refusal", b" tags")
-        )
-        return Side(
-            hmac.digest(proof, transcript, "sha256"),
-            hmac.digest(refusal, transcript, "sha256"),
-            b"" if encrypted else tags,
-        )
+        keys = (hkdf(key, transcript, b"replidict 2 " + name + use) for use in (b" proof", b" refusal"))
+        return Side(*(hmac.digest(each, transcript, "sha256") for each in keys))
 
     return side(b"initiator"), side(b"acceptor")
 

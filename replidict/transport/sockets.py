@@ -136,7 +136,7 @@ class SocketConnection:
         return not self._frames and not self.on_wire
 
     def queue(self, framed: bytes | memoryview) -> None:
-        """Queue one sealed frame. `flush` sends it."""
+        """Queue one frame. `flush` sends it."""
         self._frames.append(framed)
         self.queued += len(framed) + FRAME_OVERHEAD
 
@@ -390,16 +390,15 @@ class Traffic:
     def queue(self, connection: SocketConnection, framed: bytes) -> None:
         """Send as much of a frame as the operating system accepts now, and queue the rest."""
         session = connection.session
-        sealed = session.seal(framed) if session.is_signed else framed
         connection.sent_at = self._clock()
         if connection.wants_write:
-            connection.queue(sealed)
+            connection.queue(framed)
             return
-        if len(sealed) > CHUNK_BYTES:
-            connection.queue(sealed)
+        if len(framed) > CHUNK_BYTES:
+            connection.queue(framed)
             self._flush(connection)
             return
-        data, sent = sealed if session.tls is None else session.tls.encrypt(sealed), 0
+        data, sent = framed if session.tls is None else session.tls.encrypt(framed), 0
         try:
             sent = nonblocking.send(connection.sock, data)
         except BlockingIOError:

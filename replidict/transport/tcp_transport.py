@@ -23,7 +23,7 @@ from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
 from replidict.transport.certificate import make_certificate
 from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair
-from replidict.transport.framing import TAG_BYTES, frame
+from replidict.transport.framing import frame
 from replidict.transport.handshake import (
     CLOSE,
     OPENED,
@@ -264,7 +264,7 @@ class TcpTransport(Transport):
         if message is not self._encoded[0]:
             self._encoded = message, frame(encode(message))
         framed = self._encoded[1]
-        if len(framed) + TAG_BYTES > FRAME_MAX + 4:
+        if len(framed) > FRAME_MAX + 4:
             logger.error("%s: a message of %d bytes is too large to send", self._me.address, len(framed))
             return False
         self._traffic.queue(connection, framed)
@@ -383,9 +383,6 @@ class TcpTransport(Transport):
         assert session.peer is not None
         if connection.dead:
             return
-        if session.is_signed:
-            who = f"a program on {connection.remote}" if session.is_client else f"the node {session.peer.address}"
-            self._security.warn_of_plain_text(who)
         if (token_id := session.token_id) is not None and (
             self.verifier_of(token_id) is None
             or (session.keeps_copy and not self.token_gate.add_process(connection, token_id))
@@ -485,7 +482,7 @@ class TcpTransport(Transport):
         now = self._clock()
         if peer.live is connection:
             brief = peer.lost(now)
-            if code in ("protocol", "tag", "tls"):
+            if code in ("protocol", "tls"):
                 self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
             else:
                 level = logging.INFO if code == "dropped" or (code == "closed" and brief) else logging.WARNING

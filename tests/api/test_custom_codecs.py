@@ -13,7 +13,7 @@ import pytest
 from replidict import DecodingError, EncodingError, Options, ReplicatedDict
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.custom_codec import LABEL_LEVEL, labelled, without_labels
+from replidict.machine.custom_codec import LABEL_LEVEL, labelled
 from replidict.machine.state_machine import StateMachine
 from replidict.server import codec_relay
 from tests.support import state_machine
@@ -104,17 +104,6 @@ def test_a_codec_may_change_the_type_of_its_own_values():
 def test_a_codec_may_change_if_it_still_reads_the_format(before, after):
     """What counts is the format, not the class."""
     assert in_new_dict(after).decode(in_new_dict(before).encode([1, "a"])) == [1, "a"]
-
-
-def test_labels_are_removed_from_every_kind_of_write():
-    """Below the level of labels, a batch has exactly the bytes that release 0.3.0 would have sent."""
-
-    def batch(value):
-        put = cmd.Expiring(cmd.Put(b"\xa1k", value), 5, None)
-        writes = [put, cmd.Update([(b"\xa1k", value)]), cmd.Fenced("lock", 1, cmd.Transact([(b"\xa1k", None)], [put]))]
-        return cmd.Batch(1, 1, 0, [*writes, cmd.Append("stream/", value, None)])
-
-    assert cmd.encode(without_labels(batch(in_new_dict(JSON).encode(7)))) == cmd.encode(batch(b"7"))
 
 
 def test_only_an_unused_dict_becomes_fully_labelled():

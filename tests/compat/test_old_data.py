@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from replidict import DecodingError, ReplicatedDict
+from replidict import Archive, DecodingError, ReplicatedDict
 from replidict.node import feature_level
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.operating_system import boot_id
@@ -33,7 +33,7 @@ from tests.support.tar_files import extract
 DATA = Path(__file__).parent / "data"
 
 
-@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0"])
+@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0", "0.5.0"])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -122,7 +122,7 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.
     assert held_by_a_node(path, address=address) == expected(release, "member")
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0"])
 @pytest.mark.parametrize("name", ["closed", "killed"])
 def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
     """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
@@ -150,41 +150,57 @@ def assert_has_job_states_and_types(d: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
-def test_job_states_and_typed_values(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) -> None:
     """Failed jobs keep their error, unique jobs their name, and typed values their fields."""
-    with ReplicatedDict[Any, Any](unpacked("0.4.0", name, tmp_path)) as d:
+    with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
         assert_has_job_states_and_types(d)
 
 
-def test_an_export(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_an_export(tmp_path: Path, release: str) -> None:
     """An export can be imported, with its keys, values, order, deadlines and jobs."""
     with cluster(tmp_path, 1) as (d,):
-        imported = run(d, "import", str(unpacked("0.4.0", "export", tmp_path)))
+        imported = run(d, "import", str(unpacked(release, "export", tmp_path)))
         assert imported.exit_code == 0, imported.stderr
-        assert [entry[:2] for entry in held(d)] == [entry[:2] for entry in expected("0.4.0", "member")]
+        assert [entry[:2] for entry in held(d)] == [entry[:2] for entry in expected(release, "member")]
         assert d.ttl("expiring") > 10**9 - 600
         assert_has_job_states_and_types(d)
 
 
-def test_the_labels_of_a_codec(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
     """The values of a custom codec are read with that codec, and still protected from a program without it."""
-    path = unpacked("0.4.0", "codec", tmp_path)
+    path = unpacked(release, "codec", tmp_path)
     with ReplicatedDict[Any, Any](path, codec=make.Json()) as d:
-        assert held(d) == expected("0.4.0", "codec")
+        assert held(d) == expected(release, "codec")
     with ReplicatedDict[Any, Any](path) as d, pytest.raises(DecodingError, match="custom codec"):
         d["number"]
+
+
+@pytest.mark.parametrize("name", ["archive", "closed"])
+def test_an_archive_and_a_local_history(tmp_path: Path, name: str) -> None:
+    """Either can be restored, with its keys, jobs and tokens, and has the earlier values of a key."""
+    source = unpacked("0.5.0", name, tmp_path)
+    with Archive(source) as archive:
+        assert archive.at(1)["int"] == -7
+    ReplicatedDict.restore(source, tmp_path / "restored")
+    assert held_by_a_node(tmp_path / "restored") == expected("0.5.0", name)
+    with ReplicatedDict[Any, Any](tmp_path / "restored") as d:
+        assert_has_job_states_and_types(d)
+        assert [(token.name, token.read, token.write) for token in d.tokens()] == [("web", ("flags/",), ("web/",))]
 
 
 def test_who_waits_for_programs_of_the_previous_release(tmp_path: Path) -> None:
     """A directory that programs can share waits for them, and says so. One that nobody else can use, and one that was
     restored, have the new level at once."""
-    path = unpacked("0.4.0", "closed", tmp_path)
+    path = unpacked(OLDEST.version, "closed", tmp_path)
     with ReplicatedDict[Any, Any](path, share=True) as d:
         d["new"] = 1
-        assert d.status().feature_level == 4 and "this node waits until" in d.status().level_waits_for
+        assert d.status().feature_level == OLDEST.level and "this node waits until" in d.status().level_waits_for
     with ReplicatedDict[Any, Any](path) as d:
         assert (d.status().feature_level, d.status().level_waits_for) == (LEVEL, None)
-    (backup,) = unpacked("0.4.0", "backup", tmp_path).iterdir()
+    (backup,) = unpacked(OLDEST.version, "backup", tmp_path).iterdir()
     (address,) = free_addresses(1)
     ReplicatedDict.restore(backup, tmp_path / "restored", address=address)
     with ReplicatedDict[Any, Any](tmp_path / "restored", address=address) as d:

@@ -75,6 +75,22 @@ autopilot: AutopilotState
     ImportJob 58 prefix: str, number: int, priority: int, rest_ms: int, attempts: int, failed: bool, \
 unique: str | None, error: str | None
     """,
+    5: """
+    BeginTerm 9 term_id: str
+    SetLimits 17 members: dict[str, int]
+    OpenTokenSession 10 nonce: bytes, token_id: str
+    TransactUnder 59 checks: list[tuple[bytes, int | None]], writes: list[Write], whole: int | None, ranges: \
+list[tuple[KeyRange, int, int]], read_at: int
+    CreateToken 70 name: str, id: str, verifier: bytes, read: tuple[str, ...], write: tuple[str, ...], ttl_ms: int | \
+None
+    RevokeToken 71 name: str
+    RefusedWrite 73 result: str
+    TakeJobAs 94 prefix: str, request: int, lease: int, wait: bool, max_attempts: int, limit_ms: int, worker: int
+    PassJob 95 request: int, rest_ms: int | None, error: str, worker: int
+    SetJobError 96 prefix: str, number: int, attempts: int, error: str
+    CloseSession 64 session: int
+    AsToken 72 token_id: str, operation: OwnOperation
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from replidict.version import OLDEST
 from tests.compat import old_release
 from tests.support.processes import Process, equal_copies, leader, own_addresses, start_all
 
@@ -21,7 +22,7 @@ def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, old: 
     ]
     *others, behind = nodes
     for node in others if old == "leader" else [behind]:
-        node.tree = old_release.sources("0.4.0")
+        node.tree = old_release.sources(OLDEST.version)
     try:
         start_all(nodes)
         behind.kill()

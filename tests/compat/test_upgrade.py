@@ -7,6 +7,7 @@ so it stands for whatever that level adds.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import subprocess
@@ -14,17 +15,18 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from replidict import NotCommitted, Options, ReplicatedDict, SecurityError
+from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
 from replidict.machine import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
-from replidict.token_keys import new_token
-from replidict.version import EARLIER_LEVELS, LEVEL, __version__
+from replidict.storage.offline import survivors
+from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
 from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
@@ -33,7 +35,7 @@ from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "0.4.0"
+PREVIOUS = OLDEST.version
 
 STANDSTILL = 10.0
 """The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
@@ -173,14 +175,13 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
 
 OLD_PROGRAM = f"""
 import sys, replidict
-assert replidict.__version__ == "{PREVIOUS}"
 Dict, how, where = replidict.ReplicatedDict, sys.argv[1], sys.argv[2:]
 def opening():
     if how == "connect":
         return Dict.connect(where, secret={SECRET!r}, timeout=60)
     return Dict(where[0], share=True, timeout=60)
 with opening() as d:
-    print("open", flush=True)
+    print(replidict.__version__, flush=True)
     for line in sys.stdin:
         print(eval(line), flush=True)
 """
@@ -191,36 +192,29 @@ def old_program_command(*arguments: object) -> list[str]:
 
 
 @contextmanager
-def old_program(*arguments: object) -> Iterator[Callable[[str], str]]:
-    """Run a program of the previous release. Yields a function that has it evaluate an expression with its dict `d`."""
+def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callable[[str], str]]:
+    """Run a program of an earlier release. Yields a function that has it evaluate an expression with its dict `d`."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(PREVIOUS), **pipes) as process:
+    with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(release), **pipes) as process:
 
         def evaluate(expression: str) -> str:
             print(expression, file=process.stdin, flush=True)
             return process.stdout.readline().strip()
 
-        assert process.stdout.readline() == "open\n"
+        assert process.stdout.readline() == f"{release}\n"
         yield evaluate
     assert process.returncode == 0
 
 
-def test_programs_of_both_releases_live_through_an_upgrade(
-    make: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Connected and attached programs of either release work with nodes of either. The level rises only after the last
-    old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade.
-    The cluster has a secret. With the old release it doesn't encrypt, which is logged, and refused on request."""
+    old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade."""
     make.secret = SECRET
     monkeypatch.setenv("REPLIDICT_SECRET", SECRET)
     monkeypatch.setattr(cmd.Take, "level", LEVEL)
     make.on_open, make.programs_wait = [("replidict.api.internals", "let_attach")], PROGRAMS_WAIT
     addresses = own_addresses(3)
     nodes = make.cluster(addresses)
-    with pytest.raises(SecurityError, match=f"require_encryption=True, and .* runs replidict {PREVIOUS}"):
-        ReplicatedDict.connect(addresses, secret=SECRET, timeout=60, options=Options(require_encryption=True))
-    with pytest.raises(SecurityError, match="has no access tokens: upgrade"):
-        ReplicatedDict.connect(addresses, token=new_token(), timeout=60)
     with (
         ReplicatedDict.connect(addresses, secret=SECRET, timeout=60) as connected,
         ReplicatedDict(nodes[1].path, share=True, timeout=60) as attached,
@@ -237,7 +231,6 @@ def test_programs_of_both_releases_live_through_an_upgrade(
                 running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
             ]
             connected["k"] = attached["k"] = 0
-            wait_until(lambda: "signed, but not encrypted" in caplog.text, "the program has warned")
             assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
             for number, node in enumerate(nodes):
                 upgrade(node, kill=number == 1)
@@ -250,49 +243,57 @@ def test_programs_of_both_releases_live_through_an_upgrade(
             assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
             assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
             for evaluate in old:
-                assert evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())") == "(True, 4, 3)"
+                assert evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())") == "(True, 5, 3)"
         assert_waits_for("waits until it has run for 15 s without a program")
         wait_until(lambda: connected.status().feature_level == attached.status().feature_level == LEVEL, "raised", 60)
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
     tree = old_release.sources(PREVIOUS)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
-        assert re.search(rb"this program has release 0.4.0 of replidict.*upgrade it", late.stderr), late
+        assert re.search(rb"this program has release 0.5.0 of replidict.*upgrade it", late.stderr), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
-def test_a_program_copies_everything_below_the_level_for_partial_copies(
-    make: Nodes, caplog: pytest.LogCaptureFixture
-) -> None:
-    """It does so with a node of either release, and carries on when the level rises. Later programs copy less."""
-    make.on_open = [("replidict.api.internals", "let_attach")]
+def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
+    """Nodes of 0.5.0 are still at level 4, for a program of 0.4.0. A leader of this release keeps it so. A program with
+    `copy=` says what it waits for, and is served once the level has risen."""
+    make.secret, make.on_open = SECRET, [("replidict.api.internals", "let_attach")]
     addresses = own_addresses(2)
-    first, second = make.cluster(addresses)
-    first.do("set", "users/1", "alice")
-    with ExitStack() as opened:
+    serving, other = make.cluster(addresses, "0.4.0")
 
-        def programs() -> list[ReplicatedDict[str, object]]:
-            return [
-                opened.enter_context(ReplicatedDict.connect(addresses[0], copy="flags/", timeout=60)),
-                opened.enter_context(ReplicatedDict(first.path, share=True, copy=False, timeout=60)),
-            ]
+    def install_previous(node: Process) -> None:
+        node.close()
+        node.tree = old_release.sources(PREVIOUS)
+        start_all([node])
 
-        def copies_everything(d: ReplicatedDict[str, object]) -> bool:
-            assert d.get("users/1", linearizable=True) == d.transact(lambda t: t["users/1"]) == "alice"
-            return "users/1" in copy_of(d).machine.items
+    def connect(timeout: float) -> ReplicatedDict[str, int]:
+        return ReplicatedDict.connect(addresses[0], secret=SECRET, copy=False, timeout=timeout)
 
-        early = programs()
-        watches = [opened.enter_context(d.watch("users/2")) for d in early]
-        upgrade(first, kill=False)
-        early += programs()
-        assert all(map(copies_everything, early))
-        wait_until(lambda: caplog.text.count("copies the whole dict, in spite of copy=") == 4, "each has warned")
-        upgrade(second, kill=False)
-        wait_until_raised(first, second)
-        late = programs()
-        assert all(map(copies_everything, early)) and not any(map(copies_everything, late))
-        late[0]["users/2"] = "bob"
-        assert [change.events[0].value for watch in watches if (change := watch.next(60))] == ["bob", "bob"]
+    install_previous(serving)
+    held = "serves programs that run replidict 0.4.0"
+    with ThreadPoolExecutor() as pool:
+        with old_program("share", serving.path, release="0.4.0") as evaluate:
+            install_previous(other)
+            assert evaluate("d.increment('k')") == "1"
+            with pytest.raises(ReadTimeout, match=f"copy= needs feature level 5.*{held}"):
+                connect(4)
+            connecting = pool.submit(connect, 120)
+            upgrade(other, kill=False)
+            evaluate(f"d.increment('k'), d.transfer_leadership({other.address!r})")
+            assert held in refused(other)
+            assert evaluate("d.increment('k'), d.status().feature_level") == "(3, 4)"
+        wait_until_raised(serving, other, level=OLDEST.level)
+        with connecting.result() as d:
+            assert d["k"] == 3 and not copy_of(d).machine.items
+
+
+def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes) -> None:
+    """A cluster that both releases found together reaches the level of the older one."""
+    first, second = own_addresses(2)
+    old, new = make.new(PREVIOUS, first, [second]), make.new(None, second, [first])
+    new.use_options(max_feature_level=OLDEST.level, election_timeout=5)  # so that the old node leads
+    start_all([old, new])
+    wait_until_raised(old, new, level=OLDEST.level)
 
 
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
@@ -329,20 +330,93 @@ def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
     assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
 
 
-def test_until_the_level_is_raised_the_old_release_may_be_put_back(make: Nodes) -> None:
-    """As long as the feature level has not been raised, upgraded nodes can go back to the old release and keep their
-    data."""
-    nodes = make.cluster(own_addresses(3))
-    nodes[0].do("set", "k", 1)
-    for node in nodes[:2]:
-        upgrade(node, kill=False)
-    nodes[1].do("set", "k", 2)
-    for node in nodes[:2]:
-        node.close()
-        node.tree = old_release.sources(PREVIOUS)
-        start_all([node])
-    nodes[2].do("set", "k", 3)
-    assert equal_copies(nodes) == {"k": 3}
+WRITER = f"""
+import json, select, sys, replidict
+name, copy, *addresses = sys.argv[1:]
+with replidict.ReplicatedDict.connect(addresses, copy=json.loads(copy), secret={SECRET!r}, timeout=120) as d:
+    count = 0
+    while True:
+        count += 1
+        d.set(f"{{name}}/{{count}}", count, ttl=3600)
+        assert d.increment(name) == d[name] == count
+        if select.select([sys.stdin], [], [], 0.02)[0]:
+            print(count, flush=True)
+            if not sys.stdin.readline():
+                break
+"""
+
+
+@contextmanager
+def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int]) -> Iterator[Callable[[], None]]:
+    """Run a program with each kind of copy. Each writes all the time, and fails at its first error. Yields a function
+    that waits until all have written again. At the end, `counts` has how many writes each has made."""
+    copies = {f"{name} full": True, f"{name} partial": [f"{name} partial"], f"{name} none": False}
+    with ExitStack() as stack:
+        programs = {}
+        for key, copy in copies.items():
+            arguments = [sys.executable, "-c", WRITER, key, json.dumps(copy), *addresses]
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            programs[key] = stack.enter_context(subprocess.Popen(arguments, cwd=tree, **pipes))
+            stack.callback(programs[key].kill)
+
+        def wait_for_writes() -> None:
+            for key, program in [*programs.items()] * 2:
+                print(file=program.stdin, flush=True)
+                assert program.stdout.readline(), f"the program {key!r} has failed"
+
+        wait_for_writes()
+        yield wait_for_writes
+        for key, program in programs.items():
+            counts[key] = int(program.communicate(timeout=120)[0])
+
+
+def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes) -> None:
+    """With `max_feature_level`, the way back stays open when nothing old is left. Meanwhile, connected programs of both
+    releases get no error, and each of their writes is applied once."""
+    make.secret = SECRET
+    addresses, previous, counts = own_addresses(3), old_release.sources(PREVIOUS), dict[str, int]()
+    nodes = make.cluster(addresses)
+
+    def roll(tree: Path, *waits: Callable[[], None], **options: int) -> None:
+        for node in nodes:
+            node.kill() if node is nodes[1] else node.close()
+            node.tree = tree
+            node.use_options(**options)
+            start_all([node])
+            for wait_for_writes in waits:
+                wait_for_writes()
+
+    with writers(ROOT, "new", addresses, counts) as new:
+        with writers(previous, "before", addresses, counts) as old:
+            roll(ROOT, old, new, max_feature_level=OLDEST.level)
+        for node in nodes:
+            new()
+            assert f"has max_feature_level={OLDEST.level}" in node.status()["level_waits_for"]
+        with writers(previous, "after", addresses, counts) as old:
+            roll(previous, old, new)
+            roll(ROOT, old, new)
+        wait_until_raised(*nodes)
+        new()
+    assert len(counts) == 9
+    assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
+
+
+@pytest.mark.parametrize("how", ["founded", "restored", "restored from its history", "recovered"])
+def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, tmp_path: Path, how: str) -> None:
+    """With `max_feature_level`, the previous release opens what this one has founded, restored or recovered."""
+    node, options = make.new(PREVIOUS), Options(max_feature_level=OLDEST.level)
+    first = tmp_path / "first" if "restored" in how else node.path
+    with ReplicatedDict(first, options=options) as d:
+        d.set("large", "x" * 100_000, ttl=3600)
+        backup = d.backup(tmp_path / "backup").path
+    if "restored" in how:
+        ReplicatedDict.restore(backup if how == "restored" else first, node.path)
+    elif how == "recovered":
+        with survivors(node.path, []) as found:
+            found.recover(None)
+    with ReplicatedDict(node.path, options=options) as d:
+        d["k"] = 1
+    assert node.start().snapshot() == {"large": "x" * 100_000, "k": 1}
 
 
 def image(path: Path) -> dict[str, str]:
@@ -400,10 +474,10 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
             assert str(nodes[0].address) in lines[1].stdout and str(nodes[1].address) in lines[1].stdout
             assert nodes[1].do("ttl", "k") > 800
     old, new = (command(ROOT, node, "set", "k", "fenced", "--fence", "job:1") for node in nodes)
-    assert (old.returncode, new.returncode) == (1, 76) and "can't do this" in old.stderr, "no fence is ignored"
+    assert (old.returncode, new.returncode) == (76, 76), "no fence is ignored"
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.3.0"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
 def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
     """A node from before the previous release can't join, its command can't read the status, and both are told why."""
     (here, there) = own_addresses(2)

@@ -139,9 +139,9 @@ def test_three_machines(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("begins", ["empty", "with peers"])
 def test_pods_replace_a_lost_volume(tmp_path: Path, begins: str) -> None:
-    """With the arguments of kubernetes.yaml, pods found a cluster, or take over the one that 0.4.0 has founded
+    """With the arguments of kubernetes.yaml, pods found a cluster, or take over the one that 0.5.0 has founded
     with `--peer`. A pod that then loses its volume becomes a voter again, with all data, and nobody edits anything."""
-    run_in_namespaces("tests.docs.pods", tmp_path, *([] if begins == "empty" else [old_release.sources("0.4.0")]))
+    run_in_namespaces("tests.docs.pods", tmp_path, *([] if begins == "empty" else [old_release.sources("0.5.0")]))
 
 
 def test_containers_and_compose_file_agree() -> None:

@@ -64,7 +64,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     """A write above the level is refused, with the address of the missing member. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
-    with pytest.raises(NotCommitted, match=rf"feature level 5.*has level 4.*{missing} can't be reached.*never will be"):
+    with pytest.raises(NotCommitted, match=rf"feature level 6.*has level 5.*{missing} can't be reached.*never will be"):
         alone.pop("k", None)
     assert alone.status().feature_level == OLDEST.level
     alone["k"] = 1
@@ -77,14 +77,14 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
     monkeypatch.setattr(cmd.Put, "level", LEVEL)
     queued = copy_of(alone).call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
-        with pytest.raises(NotCommitted, match="feature level 5"):
+        with pytest.raises(NotCommitted, match="feature level 6"):
             future.result(30)
     assert not alone.delete("0")
 
 
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
-    with pytest.raises(NotCommitted, match="this write needs feature level 5"):
+    with pytest.raises(NotCommitted, match="this write needs feature level 6"):
         alone.pop("k", None, timeout=0.05)
 
 
@@ -120,6 +120,31 @@ def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
             assert last.pop("k", timeout=60) == 1
 
 
+def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All members say why. The level rises once that founder is started without the option."""
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
+    addresses = free_addresses(2)
+    held = f"{addresses[1]} has max_feature_level={OLDEST.level}"
+    with open_member(tmp_path, addresses, 0) as first:
+        with open_member(tmp_path, addresses, 1, options=Options(max_feature_level=OLDEST.level)) as second:
+            for d in (first, second):
+                d.set("k", 1, timeout=60)
+                with pytest.raises(NotCommitted, match=held):
+                    d.pop("k", timeout=3600)
+                assert d.status().feature_level == OLDEST.level and held in d.status().level_waits_for
+        with open_member(tmp_path, addresses, 1):
+            wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")
+
+
+def test_a_limit_that_can_not_be_kept_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """One below the previous release is refused, and one that comes too late is warned of."""
+    with pytest.raises(ValueError, match=f"max_feature_level=4.*at least {OLDEST.level}"):
+        Options(max_feature_level=4)
+    ReplicatedDict(tmp_path).close()
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=OLDEST.level)):
+        wait_until(lambda: f"max_feature_level={OLDEST.level} has no effect" in caplog.text, "the node has warned")
+
+
 # -- on the wire ----------------------------------------------------------------------------------------------------
 
 
@@ -145,7 +170,7 @@ def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
     called.receive(frame(encode(HelloOfTheFirst(*fields))))
     tag, code, text = msgspec.msgpack.decode(called.take()[4:])
     assert (tag, code) == (3, "version")
-    assert text == f"{LOW} runs replidict 0.1.0, and {HIGH} {THIS.version}, which talks to 0.4.0 and later: upgrade it"
+    assert text == f"{LOW} runs replidict 0.1.0, and {HIGH} {THIS.version}, which talks to 0.5.0 and later: upgrade it"
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -22,7 +22,7 @@ from replidict.contrib.opened import argument_of
 from replidict.contrib.prometheus import Collector
 from replidict.server import discover_source, discovery
 from replidict.transport import sockets
-from replidict.version import LEVEL
+from replidict.version import LEVEL, OLDEST
 from tests.compat import old_release
 from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
 from tests.support.internals import runner_of
@@ -331,12 +331,12 @@ def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
     if credentials():
         pytest.skip("the process of the old release has no credentials")
     member = Process(tmp_path / "old", old)
-    member.tree = old_release.sources("0.4.0")
+    member.tree = old_release.sources(OLDEST.version)
     try:
         member.start().do("set", "key", "old")
         d = start(new, addresses)
         assert d.get("key", linearizable=True) == "old"
-        assert d.status().feature_level == 4
+        assert d.status().feature_level == OLDEST.level
     finally:
         member.kill()
 

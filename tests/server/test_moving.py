@@ -169,7 +169,8 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
 
 def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
     """It has never met 0.4.0. But a move would make its directory unreadable for 0.4.0, while a rollback is allowed."""
-    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self: "serves programs that run replidict 0.4.0")
+    monkeypatch.setattr(FeatureLevel, "_holds", lambda self, level: ["a member serves programs of 0.4.0"])
+    monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
     first, old, new = free_addresses(3)
     how = {"voter_count": 1, "discover": [first], **credentials()}
     with ReplicatedDict(machines.root / "first", address=first, **how) as d:

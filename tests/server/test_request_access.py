@@ -367,7 +367,7 @@ def test_any_bytes(both, caplog):
     bodies += [request[:at] + chance.randbytes(1) + request[at + 1 :] for at in range(len(request))]
     for body in bodies:
         with client_with(node, token) as client, suppress(ConnectionError, WireError):
-            client._socket.sendall(client._session.encrypt(client._session.seal(frame(body))))
+            client._socket.sendall(client._session.encrypt(frame(body)))
             client._receive(clock() + 60)
     assert of_others(node) == before
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []

@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any
 
-import msgspec
-
 from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import Message
 from replidict.security import Security
@@ -25,17 +23,6 @@ CERTIFICATE = make_certificate()
 _shared_keys = cache(Security.shared_keys)
 
 
-class _OldSession(WireSession):
-    """Behaves like release 0.4.0, which neither announces TLS nor understands the announcement."""
-
-    def start(self) -> None:
-        self._hello = msgspec.msgpack.encode(msgspec.msgpack.decode(self._hello)[:13])
-        super().start()
-
-    def _read_hello(self, body: bytearray) -> Hello:
-        return msgspec.structs.replace(super()._read_hello(body), encrypts=False, token_id="")
-
-
 class End:
     """One end of the link, and what it has received."""
 
@@ -50,11 +37,10 @@ class End:
         refusal: tuple[str, str] | None = None,
         farewell: Callable[[], Message | None] = lambda: None,
         meet: Callable[[str, Release], str | None] = lambda address, release: None,
-        old: bool = False,
         verifier: bytes = b"",
     ) -> None:
         """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old.
-        An `old` end has release 0.4.0. `verifier` is what it checks any token with."""
+        `verifier` is what it checks any token with."""
         self._verifier = verifier
         self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
 
@@ -64,7 +50,7 @@ class End:
             return refusal if too_old is None else ("version", too_old)
 
         me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
-        self.session = (_OldSession if old else WireSession)(
+        self.session = WireSession(
             me, security, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell,
             keys=_shared_keys(security, cluster) if cluster else (), certificate=CERTIFICATE,
         )  # fmt: skip
@@ -82,7 +68,7 @@ class End:
 
     def say(self, message: Any) -> bytes:
         framed = frame(peer_messages.encode(message))
-        out = bytes(self.session.encrypt(self.session.seal(framed)))
+        out = bytes(self.session.encrypt(framed))
         self.sent += out
         return out
 

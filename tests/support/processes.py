@@ -209,6 +209,10 @@ class Process:
         self._config["discovery"] = {"discover": addresses, "voter_count": voter_count}
         self._config |= {"join": None, "peers": [], "options": options}
 
+    def use_options(self, **options: Any) -> None:
+        """Use these options from the next start on."""
+        self._config["options"] = options
+
     def protect(self, secret: str) -> None:
         """Use this secret from the next start on."""
         self._config["discovery"] = {"secret": secret}  # all releases pass these arguments on to the constructor

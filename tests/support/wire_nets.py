@@ -268,7 +268,7 @@ class RawPeer:
         self.sock.send(self.session.encrypt(framed))
 
     def say(self, body: bytes) -> None:
-        self.write(self.session.seal(frame(body)))
+        self.write(frame(body))
 
 
 def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:

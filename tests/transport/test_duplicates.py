@@ -26,11 +26,11 @@ def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
     assert duplicate.events == witness.events == []
 
 
-@pytest.mark.parametrize(("old", "steps"), [(False, 0), (False, 1), (False, 2), (False, 3), (False, 4), (True, 2)])
-def test_only_who_has_the_secret_can_stop_a_node(certificates, old, steps):
+@pytest.mark.parametrize("steps", range(5))
+def test_only_who_has_the_secret_can_stop_a_node(certificates, steps):
     """At each step of the handshake, a refusal without the right MAC only ends the connection."""
     security = certificates.security("secret")
-    ends = End(HIGH, security, called=LOW), End(LOW, security, old=old)
+    ends = End(HIGH, security, called=LOW), End(LOW, security)
     for step in range(steps):
         ends[1 - step % 2].receive(ends[step % 2].take())
     forged = frame(encode(DuplicateRefused("duplicate", "there are two", b"")))

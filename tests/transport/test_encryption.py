@@ -101,8 +101,8 @@ EDITS = {
     "the caller doesn't announce TLS": (NO_TLS, list),
     "the node doesn't announce TLS": (list, NO_TLS),
     "both are in plain mode": (changed("mode", "plain"),) * 2,
-    "the caller's release": (changed("level", 4), list),
-    "the node's release": (list, changed("level", 4)),
+    "the caller's release": (changed("level", 5), list),
+    "the node's release": (list, changed("level", 5)),
 }
 
 
@@ -131,19 +131,6 @@ def test_a_recorded_connection_can_not_be_replayed(node, credentials):
     assert node.revision == revision
 
 
-def test_a_proof_for_the_old_release_is_useless_with_the_new():
-    """Somebody who poses as 0.4.0 gets a proof from the caller, but a node of this release doesn't take it."""
-    caller, posing = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET, old=True)
-    posing.receive(hello := caller.take())
-    caller.receive(posing.take())
-    proof = caller.take()
-    called = End(LOW, WITH_SECRET)
-    called.receive(hello)
-    called.take()
-    called.receive(proof)
-    assert (called.code, called.admitted) == ("protocol", [])
-
-
 @pytest.mark.parametrize("extra", [frame(encode(Proof(b""))), b"\x00\x00"], ids=["a frame", "part of a frame"])
 @pytest.mark.parametrize("to", ["caller", "called"])
 def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
@@ -163,30 +150,6 @@ def test_tls_mode_takes_no_member_without_tls(certificates):
     assert called.code == "mode"
 
 
-# -- release 0.4.0 ----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("old_calls", [True, False])
-def test_the_old_release_gets_signed_plain_text_unless_encryption_is_required(old_calls):
-    """The refusal names the option, on both sides."""
-
-    def ends(new):
-        caller, called = (WITH_SECRET, new) if old_calls else (new, WITH_SECRET)
-        return End(HIGH, caller, called=LOW, old=old_calls), End(LOW, called, old=not old_calls)
-
-    link(*(both := ends(WITH_SECRET)))
-    assert all(end.opened and end.session.is_signed and end.session.tls is None for end in both)
-    assert "require_encryption=True" in refused(*ends(security(require_encryption=True)), "mode")
-
-
-def test_plain_text_is_warned_of_once_for_each_peer(caplog):
-    """A peer that reconnects all the time doesn't fill the log."""
-    warning = security()
-    for peer in ("one", "other") * 3:
-        warning.warn_of_plain_text(peer)
-    assert caplog.text.count("signed, but not encrypted") == 2
-
-
 def test_encryption_can_not_be_required_without_credentials(tmp_path):
     """The option is refused where it would have no effect."""
     options = Options(require_encryption=True)
@@ -200,7 +163,7 @@ def test_encryption_can_not_be_required_without_credentials(tmp_path):
 
 
 def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
-    """Each of these calls releases the GIL. An encrypted frame has no tag of its own."""
+    """Each of these calls releases the GIL."""
     caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
     link(caller, called)
     calls = []
@@ -208,7 +171,7 @@ def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
         method = getattr(ssl.SSLObject, name)
         monkeypatch.setattr(ssl.SSLObject, name, lambda *given, m=method: calls.append(m.__name__) or m(*given))
     called.receive(caller.say(TimeoutNow(1)))
-    assert (calls, called.heard, called.session.is_signed) == (["write", "read"], [TimeoutNow(1)], False)
+    assert (calls, called.heard) == (["write", "read"], [TimeoutNow(1)])
 
 
 def test_half_a_record_counts_as_part_of_a_message():
@@ -250,13 +213,12 @@ def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
 # -- changing the secret ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("old", [False, True], ids=["encrypted", "with 0.4.0"])
-def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any(old):
+def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any():
     """So the order of the list matters only to the caller."""
     both = security([NEW, OLD])
-    link(caller := End(HIGH, WITH_SECRET, called=LOW, old=old), called := End(LOW, both))
+    link(caller := End(HIGH, WITH_SECRET, called=LOW), called := End(LOW, both))
     assert caller.opened and called.opened
-    refused(End(HIGH, both, called=LOW), End(LOW, WITH_SECRET, old=old), "secret")
+    refused(End(HIGH, both, called=LOW), End(LOW, WITH_SECRET), "secret")
 
 
 @pytest.mark.parametrize("secret", [[], [SECRET, "short"], [SECRET, None], {SECRET}, 12345678])

@@ -95,14 +95,6 @@ def test_a_token_authenticates_no_member(mode, certificates, address, node_id):
     assert called.admitted == []
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_the_old_release_is_said_to_have_no_tokens(mode, certificates):
-    """The holder sends no proof, which would travel in plain text."""
-    link(client := holder(), End(LOW, certificates.security(mode), old=True))
-    assert client.code == "mode" and "0.4.0 or earlier, which has no access tokens" in client.error.text
-    assert client.session.tls is None and not client.opened
-
-
 def test_the_refusal_of_a_token_counts_only_for_its_cluster_and_connection(certificates):
     """Somebody who has recorded it can't use it to stop another program."""
     called, client, other = End(LOW, certificates.security("plain")), holder(), holder()

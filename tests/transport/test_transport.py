@@ -79,7 +79,7 @@ def test_largest_message(
     any connection is refused by `send`, and the connection stays open."""
     one, two = net.mesh(2, mode)
     largest = Propose(1, bytes(MAX_FRAME))
-    monkeypatch.setattr(tcp_transport, "FRAME_MAX", len(peer_messages.encode(largest)) + tcp_transport.TAG_BYTES)
+    monkeypatch.setattr(tcp_transport, "FRAME_MAX", len(peer_messages.encode(largest)))
     assert one.send(two, largest)
     net.run(lambda: two.heard)
     assert not one.send(two, Propose(1, bytes(MAX_FRAME + 1)))

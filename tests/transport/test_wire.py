@@ -23,17 +23,15 @@ from hypothesis import strategies as st
 from replidict.protocol import client_messages, peer_messages
 from replidict.protocol.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
 from replidict.security import TLS, Mode, Security, security_for
-from replidict.transport.framing import TAG_BYTES, FrameReader, WireError, frame
+from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.handshake import (
     CLOSE,
     PING,
-    Hello,
     Proof,
     Refused,
     SessionState,
 )
 from replidict.transport.proofs import hkdf
-from replidict.version import THIS
 from tests.support.link import HIGH, LOW, End, chunks, link, refused
 from tests.support.wire import MODES, SECRET, Certificates
 
@@ -51,9 +49,9 @@ def never(*arguments: object) -> Any:
     raise AssertionError("this must not be called")
 
 
-def pair(security: Security, cut: random.Random | None = None, old: bool = False) -> tuple[End, End]:
-    """Return a caller and a called end that have accepted each other. An `old` caller has release 0.4.0."""
-    caller, called = End(HIGH, security, called=LOW, old=old), End(LOW, security)
+def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
+    """Return a caller and a called end that have accepted each other."""
+    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
     link(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
     return caller, called
@@ -184,21 +182,23 @@ def test_wrong_secret_is_refused_before_members_are_checked(how: dict[str, Any])
 def test_the_called_side_must_prove_itself_too(own: bool) -> None:
     """A caller accepts neither an answer without a proof, nor its own proof sent back."""
     caller = End(HIGH, WITH_SECRET, called=LOW)
-    caller.take()
-    caller.receive(frame(peer_messages.encode(Hello("replidict", 1, "secret", "c1", "x", LOW, bytes(32), *THIS))))
-    proof = caller.take()
-    caller.receive(proof if own else frame(peer_messages.encode(Proof(b""))))
+    posing = End(LOW, WITH_SECRET)
+    while caller.session.state is not SessionState.AWAIT_PROOF:
+        posing.receive(caller.take())
+        caller.receive(posing.take())
+    proof = posing.session.tls.decrypt(caller.take())
+    caller.receive(posing.session.encrypt(proof if own else frame(peer_messages.encode(Proof(b"")))))
     assert (caller.code, caller.opened, caller.admitted) == ("secret", 0, [])
 
 
-def test_the_handshake_must_end_in_a_sealed_ping() -> None:
-    """The called side opens only when it receives a sealed ping."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW, old=True), End(LOW, WITH_SECRET)
+def test_the_handshake_must_end_in_a_ping() -> None:
+    """The called side opens only when it receives that."""
+    caller, called = End(HIGH, PLAIN, called=LOW), End(LOW, PLAIN)
     called.receive(caller.take())
     caller.receive(called.take())
     called.receive(caller.take())
-    called.receive(frame(PING + bytes(TAG_BYTES)))
-    assert (called.code, called.opened) == ("tag", 0)
+    called.receive(frame(PING + PING))
+    assert (called.code, called.opened) == ("protocol", 0)
 
 
 def certified(certificates: Certificates, name: str, *hosts: str, expired: bool = False) -> Security:
@@ -442,24 +442,6 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
         target.receive(bytes(recorded.sent))
         assert (target.opened, target.heard, target.admitted) == (0, [], [])
         assert target.code in ("protocol", "tls")
-
-
-@pytest.mark.parametrize("what", ["repeated", "left out", "swapped", "turned back", "untagged"])
-def test_signed_frames(what: str) -> None:
-    """With release 0.4.0, a frame that is repeated, left out, reordered, reflected or unsigned closes the connection,
-    and is not delivered."""
-    caller, called = pair(WITH_SECRET, old=True)
-    first, second = caller.say(MESSAGES[0]), caller.say(MESSAGES[1])
-    called.receive(first)
-    bad = {
-        "repeated": first,
-        "left out": caller.say(MESSAGES[2]),
-        "swapped": caller.say(MESSAGES[2]) + second,
-        "turned back": [called.say(MESSAGES[1]) for _ in range(3)][2],  # the third has the right number
-        "untagged": frame(peer_messages.encode(MESSAGES[1])),
-    }
-    called.receive(bad[what])
-    assert (called.heard, called.code) == (MESSAGES[:1], "tag")
 
 
 def test_a_deliberate_close_is_recognized() -> None:

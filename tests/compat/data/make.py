@@ -7,7 +7,9 @@ root:
 `closed` is the directory of a node that was closed, with an automatic snapshot in it. `killed` is that of a node that
 was killed; its log has entries that its tables lack. `member` is that of a member of a cluster of three. `backup` is a
 backup. From 0.4.0 on, `export` is an export of that cluster, and `codec` is the directory of a program with a custom
-codec. `expected.json` has what the release itself found in each: keys, values and revisions, in order.
+codec. From 0.5.0 on, `archive` is what `archive=` has uploaded.
+
+`expected.json` has what the release itself found in each: keys, values and revisions, in order.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ import replidict
 
 HERE = Path(__file__).parent / replidict.__version__
 IS_FROM_0_4 = hasattr(replidict.ReplicatedDict, "connect")
+IS_FROM_0_5 = hasattr(replidict, "Archive")
 ADDRESSES = [f"127.83.17.5:{port}" for port in (20000, 20001, 20002)]
 
 
@@ -89,6 +92,8 @@ def fill(d: Any) -> None:
         mail.get().fail("bounced")
         mail.put("once", unique="u")
         d.sub("users/", type=User)["ann"] = ANN
+    if IS_FROM_0_5:
+        d.create_token("web", read="flags/", write="web/")
 
 
 def held(d: Any) -> list[list[Any]]:
@@ -137,6 +142,11 @@ def main() -> None:
                 d.update(number=7, list=[1, {"a": None}])
                 expected["codec"] = held(d)
             pack("codec", root / "codec")
+        if IS_FROM_0_5:
+            with replidict.ReplicatedDict(root / "archived", archive=root / "archive") as d:
+                fill(d)
+                expected["archive"] = held(d)
+            pack("archive", root / "archive")
         for node in nodes:
             node.close()
         pack("member", root / "n1")

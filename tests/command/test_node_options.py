@@ -1,0 +1,57 @@
+"""`replidict serve --option` sets any field of `Options`."""
+
+from dataclasses import asdict
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Options
+from replidict.command.main import main
+from replidict.http import server
+
+
+@pytest.fixture
+def serve(tmp_path, monkeypatch):
+    """Return the options with which the command would run its node, or its error."""
+
+    def run(*arguments, **environment):
+        started = []
+        monkeypatch.setattr(server, "run", lambda *given: started.append(given[4]))
+        monkeypatch.setattr("logging.basicConfig", lambda **given: None)
+        usual = ["serve", "--addr", "127.0.0.1:1", "--http", "127.0.0.1:2", "--bootstrap", "--data", str(tmp_path)]
+        result = CliRunner().invoke(main, [*usual, *arguments], env=environment)
+        assert result.exit_code == (0 if started else 2), result.output
+        return started[0] if started else result.stderr
+
+    return run
+
+
+def test_every_option_can_be_set(serve):
+    """Values are written as Python prints them."""
+    wanted = Options(durability="process", lease_reads=True, switch_interval=None, heartbeat=0.05, max_feature_level=5)
+    assert serve(*(f"--option={name}={value}" for name, value in asdict(wanted).items())) == wanted
+
+
+def test_options_combine_with_flags(serve):
+    """Sizes may have a unit, and names dashes. The command line wins over the environment."""
+    found = serve("--heartbeat=0.05", "--option=max-dict-bytes=2MiB", REPLIDICT_MAX_DICT_BYTES="1GB")
+    assert found == Options(heartbeat=0.05, max_dict_bytes=2 << 20)
+
+
+@pytest.mark.parametrize(
+    ("given", "error"),
+    [
+        ("max_level=5", "'max_level=5': there is no such option. Did you mean max_feature_level?"),
+        ("x=5", "The options are heartbeat, "),
+        ("lease_reads", "write NAME=VALUE"),
+        ("lease_reads=maybe", "'lease_reads=maybe': 'maybe' is not a valid boolean"),
+        ("lease_reads=", "write NAME=VALUE"),
+        ("log_retain=none", "'log_retain=none': 'none' is not a valid integer"),
+        ("history_bytes=lots", "'history_bytes=lots': 'lots' is not a size"),
+        ("durability=never", "durability='never'): must be 'fsync' or 'process'"),
+        ("heartbeat=0.01", "heartbeat is given twice"),
+    ],
+)
+def test_a_mistake_is_named(serve, given, error):
+    """No node is started."""
+    assert error in serve("--heartbeat=0.05", "--option", given)
