@@ -17,8 +17,8 @@ _PARSERS: dict[type, click.ParamType[Any]] = {bool: click.BOOL, int: click.INT, 
 
 
 def options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
-    """Combine the flags that are named after options with the arguments of `--option`. Raises `click.UsageError` if one
-    is invalid, or if they contradict each other."""
+    """Combine the flags that are named after options with the arguments of `--option`. Raises `click.UsageError` or
+    `ValueError` if one is invalid, or if they contradict each other."""
     source_of = click.get_current_context().get_parameter_source
     given = {name: value for name, value in flags.items() if source_of(name) is ParameterSource.COMMANDLINE}
     for assignment in assignments:
@@ -28,10 +28,7 @@ def options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
             raise click.UsageError(f"--option {assignment!r}: {error.message}") from None
         if given.setdefault(name, value) != value:
             raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
-    try:
-        return Options(**flags | given)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
+    return Options(**flags | given)
 
 
 def _parse(assignment: str) -> tuple[str, object]:

@@ -182,8 +182,7 @@ def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
 def test_an_archive_and_a_local_history(tmp_path: Path, name: str) -> None:
     """Either can be restored, with its keys, jobs and tokens, and has the earlier values of a key."""
     source = unpacked("0.5.0", name, tmp_path)
-    with Archive(source) as archive:
-        assert archive.at(1)["int"] == -7
+    assert Archive(source).at(1)["int"] == -7
     ReplicatedDict.restore(source, tmp_path / "restored")
     assert held_by_a_node(tmp_path / "restored") == expected("0.5.0", name)
     with ReplicatedDict[Any, Any](tmp_path / "restored") as d:

@@ -128,6 +128,6 @@ def test_every_earlier_level_is_written_down() -> None:
 def test_a_released_level_has_what_it_had(level: int) -> None:
     """The commands and operations of a released level never change, nor do their fields."""
     # An operation that contains another one may accept those of later levels, too. It then needs their level.
-    later = "|".join(kind.__name__ for kind, needed in LEVELS.items() if needed > level)
+    later = "|".join(kind.__name__ for kind, needed in LEVELS.items() if needed > level) or "nothing"
     present = {re.sub(rf" \| ({later})\b", "", shape(kind)) for kind, needed in LEVELS.items() if needed == level}
     assert present == {line.strip() for line in RELEASED[level].strip().splitlines()}

@@ -35,6 +35,8 @@ TRUSTED, LIMITED, UNLIMITED = 4, 6, 7
 
 def is_valid(operation):
     """Whether a program without a token, which checks its own arguments, could send this."""
+    if isinstance(operation, cmd.Acquire):  # it never uses one request for two locks
+        return False
     try:
         for part in cmd.parts_of(operation):
             check_arguments(part)
@@ -59,6 +61,7 @@ def random_log(seed):
             made = (generator.make(kind) for kind in generator.random.choices(kinds, k=12))
             known = (each for each in made if each.needed_level() <= OLDEST.level)
             operations = [each for each in known if session != TRUSTED or is_valid(each)]
+            operations.append(cmd.Acquire("own/q/", 1000 * session + step, lease, False, 0, True, "", ""))
             sequence = step + (session == TRUSTED)
             yield batch(sequence, cmd.OpenLease(lease, 8), *operations, session=session, acknowledged=sequence - 1)
         yield cmd.encode(cmd.Tick(step))

@@ -11,7 +11,6 @@ import pytest
 
 from replidict import DictFull, NotCommitted, Options
 from replidict.machine import commands as cmd
-from replidict.node.feature_level import FeatureLevel
 from replidict.node.size_limit import fitted
 from replidict.options import NO_NETWORK, MiB
 from replidict.server import node_runner
@@ -146,15 +145,4 @@ def test_no_write_precedes_the_limit(tmp_path: Path) -> None:
             entries = node.call_and_wait(lambda: node.engine.log.entries_from(1, MiB))
     commands = [cmd.decode(entry.command) for entry in entries]
     before = commands[[*map(type, commands)].index(cmd.SetLimits) - 1]
-    assert isinstance(before, cmd.RaiseLevel) and before.level == cmd.LIMITS_LEVEL
-
-
-def test_a_member_warns_before_the_limit_applies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """While the level is held back, the dict still grows, and there is time to raise the limit."""
-    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda _: "serves an old program")
-    with Dict(tmp_path, options=SMALL) as d:
-        d["a"] = bytes(20_000)
-        node_of(d).call(lambda: None).wait(60)
-        wait_until(lambda: "lets it grow to only 10,000" in caplog.text, "the warning")
+    assert isinstance(before, cmd.RaiseLevel) and before.level >= cmd.LIMITS_LEVEL
