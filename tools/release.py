@@ -47,6 +47,10 @@ SUITE = [
 ADAPTERS = [
     "tests/contrib/test_promises.py",
     "tests/contrib/test_celery.py",
+    "tests/contrib/test_tokens.py::test_an_adapter_needs_only_the_prefixes_that_its_page_lists",
+    "tests/contrib/test_cachelib.py::test_any_machine_goes_on_with_a_session",
+    "tests/contrib/test_cachelib.py::test_flask_caching_keeps_responses",
+    "tests/contrib/test_limits.py::test_the_limiters_take_the_url",
     "tests/contrib/test_opened.py::test_the_example_of_a_docstring",
     "tests/contrib/test_tooz.py::test_names_are_any_bytes",
     "tests/contrib/test_tooz.py::test_locks_take_every_name_and_timeout",
@@ -147,7 +151,8 @@ def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> 
         there = Path(folder, "venv")
         pip: list[str | Path] = ["pip", "install", "--quiet", "--python", there]
         uv("venv", "--quiet", "--no-python-downloads", "--python", python, there)
-        extras, tests = (["--extra=serve"], SUITE) if resolution == "highest" else (["--all-extras"], SUITE + ADAPTERS)
+        everything = ["--all-extras", "--group", f"{ROOT / 'pyproject.toml'}:frameworks"]
+        extras, tests = (["--extra=serve"], SUITE) if resolution == "highest" else (everything, SUITE + ADAPTERS)
         uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", *extras)
         uv(*pip, "--no-deps", wheel)
         uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:smoke")

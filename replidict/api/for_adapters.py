@@ -13,10 +13,14 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.views import seconds_until
 from replidict.copy.queries import Find, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import EncodingError
+from replidict.errors import ClosedError, EncodingError
+from replidict.machine.access.rights import Touch
+from replidict.machine.access.rights import outermost as outermost
+from replidict.machine.access.rights import redacted as redacted
 from replidict.machine.outcomes import Item
 from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
+from replidict.operations.arguments import seconds_of as seconds_of
 
 REQUEST_BYTES = 512 * 1024
 """A lookup is split into several requests if its keys are larger than this."""
@@ -63,6 +67,26 @@ class Lookup:
     async def aunder(self, prefix: str) -> Found:
         """`under` for a coroutine."""
         return await self.d.aio._driver.run(self._listing, prefix)
+
+    def to_clear(self, prefix: str, own: str | None = None) -> list[str]:
+        """Return the keys with a prefix that this process may remove. Raises `AccessDenied` unless it may remove all
+        keys with the prefix `own`: a listing would silently leave out those that a token may not read."""
+        return self.d._core.run(self._clearing, prefix, own)
+
+    async def ato_clear(self, prefix: str, own: str | None = None) -> list[str]:
+        """`to_clear` for a coroutine."""
+        return await self.d.aio._driver.run(self._clearing, prefix, own)
+
+    def _clearing(self, waiter: Waiter, prefix: str, own: str | None) -> Steps[list[str]]:
+        core = self.d._core
+        yield from waiter.until_readable(core.seconds(self.timeout))
+        access, full = core.copy.access, core.keyspace.full_prefix
+        if own is not None:
+            core.copy.check_access(Touch("prefix", full(own)))
+        if access is not None and not access.visible(full(prefix)):
+            return []
+        found = yield from self._listing(waiter, prefix)
+        return [key for key in found if access is None or access.allows(Touch("key", full(key)))]
 
     def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
         core = self.d._core
@@ -126,3 +150,21 @@ def fits(d: ReplicatedDict[str, Any], key: str) -> bool:
 def copies_everything(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether all plain reads of the dict are answered from memory."""
     return d._core.copy.prefixes is None
+
+
+def has_failed(d: ReplicatedDict[Any, Any]) -> bool:
+    """Whether an error has stopped the dict. Unlike `on_stop`, this knows it as soon as a call raises that error."""
+    return (failure := d._core.copy.failure) is not None and type(failure) is not ClosedError
+
+
+def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[str, Any]:
+    """Return a view of a dict that has another default timeout."""
+    keyspace = d._core.keyspace
+    asks = keyspace.asking_with(
+        lambda query, seconds=None: keyspace.ask(query, timeout if seconds is None else seconds)
+    )
+    core = d._core.view(asks, d._core.codec)
+    core.timeout = timeout
+    view: ReplicatedDict[str, Any] = ReplicatedDict.__new__(ReplicatedDict)
+    view._use(core)
+    return view

@@ -57,8 +57,11 @@ from replidict import (
     Transaction,
     Watch,
 )
+from replidict.api.for_adapters import Lookup
+from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import ErrorsWithoutKeys, must_reconnect, open_dict
+from replidict.contrib.opened import must_reconnect, open_dict
+from replidict.contrib.settings import dict_and_settings, with_files
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,
@@ -90,8 +93,8 @@ class ReplidictJobStore(BaseJobStore):
     When one process adds, changes or removes a job, the schedulers of the other processes notice it at once.
 
     Args:
-        d: A `ReplicatedDict` or an `AsyncDict`, or None to open a dict with `arguments`. In that case, the dict is
-            closed when the scheduler is shut down.
+        d: A `ReplicatedDict` or an `AsyncDict`. Or a `replidict:` URL, whose settings override the arguments. Or None
+            to open a dict with `arguments`. A dict that the store has opened is closed when the scheduler is shut down.
         prefix: The prefix of the keys. Each job store in the same dict needs a different one.
         pickle: Whether to pickle jobs. This is needed to store jobs that can't be stored as plain values, and to read
             jobs that were stored as pickles.
@@ -114,7 +117,7 @@ class ReplidictJobStore(BaseJobStore):
 
     def __init__(
         self,
-        d: ReplicatedDict[str, Any] | None = None,
+        d: ReplicatedDict[str, Any] | str | None = None,
         *,
         prefix: str = "apscheduler/",
         pickle: bool = False,
@@ -123,13 +126,18 @@ class ReplidictJobStore(BaseJobStore):
         **arguments: Any,
     ) -> None:
         super().__init__()
-        if (d is None) != bool(arguments):
+        own = {"prefix": prefix, "pickle": pickle, "leader": leader, "ttl": ttl}
+        given, arguments = dict_and_settings(d, arguments.pop("path", None), **own, **arguments)
+        prefix, pickle, leader, ttl = map(arguments.pop, own)
+        if arguments["path"] is None:
+            del arguments["path"]
+        if (given is None) != bool(arguments):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix, self._pickle = prefix, pickle
         self._leader, self._ttl = leader, ttl
-        self._arguments = arguments and {"copy": [prefix], **arguments}
+        self._arguments = arguments and {"copy": [prefix], **with_files(arguments)}
         # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
-        self._d: ReplicatedDict[str, Any] = open_dict(**self._arguments) if d is None else getattr(d, "sync", d)
+        self._d: ReplicatedDict[str, Any] = open_dict(**self._arguments) if arguments else getattr(given, "sync", given)
         if not isinstance(self._d, ReplicatedDict):
             raise TypeError(f"{d!r} is not a ReplicatedDict: give one, or the arguments to open one: path=...")
         self._open = True
@@ -230,7 +238,7 @@ class ReplidictJobStore(BaseJobStore):
                 self._d.close()
                 self._d = open_dict(**self._arguments)
                 return self._d.watch(prefix=self._prefix, resync=True)
-            except ReplidictError as error:
+            except (ReplidictError, ValueError) as error:  # a token's file may be empty while it is replaced
                 self._logger.warning("the job store can't connect to its cluster again yet: %s", error)
                 self._shut_down.wait(RETRY.total_seconds())
         raise ClosedError("the job store has been shut down")
@@ -388,8 +396,7 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def remove_all_jobs(self) -> None:
-        self._d.barrier()  # this machine's copy may lack other machines' latest jobs
-        self._d.delete_many(self._keys())
+        self._d.delete_many(Lookup(self._d, linearizable=True, timeout=None).to_clear(self._prefix, own=self._prefix))
 
     def _has_run(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
         """Called when a job that was due at `due` has run. Stores `then` as its next run time, or removes the job if

@@ -5,31 +5,53 @@ Rules:
 1. Reads include every write that has completed on any machine, because a user's next request may be handled by a
    different machine. `linearizable=False` turns this off.
 2. Each serializer has its own key prefix, so a value that was stored without pickle is never unpickled.
-3. If the dict is full, a write returns what cachelib specifies for an error of the backend, and logs a warning.
+3. If the dict is full or a value is too large, a write returns what cachelib specifies for an error of the backend, and
+   logs a warning. A value that is too large removes the outdated one, except for a session, which raises the error.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from functools import wraps
+from typing import Any, TypeVar, cast
 
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer, RedisSerializer
 from typing_extensions import override
 
-from replidict import DictFull, EncodingError, ReplicatedDict
-from replidict.contrib.entries import TimedEntries, log_dropped, ttl_of
+from replidict import DictFull, DiskFull, EncodingError, ReplicatedDict, ReplidictError
+from replidict.contrib.calls import ErrorsWithoutKeys, guarded
+from replidict.contrib.entries import TimedEntries, is_too_large, lacks_room, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
+from replidict.contrib.opened import opener
+from replidict.contrib.settings import dict_and_settings, linearizable_of
+
+_SESSIONS = "session:"
+"""Flask-Session's default prefix. It ignores the result of `set`."""
+
+_Init = TypeVar("_Init", bound=Callable[..., None])
+
+
+def _also_as_factory(init: _Init) -> _Init:
+    """Let Flask-Caching before 2.5 create the cache. It calls the class with `app, config, args, kwargs`."""
+
+    @wraps(init)
+    def either(self: object, *args: Any, **named: Any) -> None:
+        if len(args) == 4 and not named:
+            _, _, args, named = args
+        init(self, *args, **named)
+
+    return cast("_Init", either)
 
 
 class ReplidictCache(BaseCache):
     """A cachelib cache in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
     Args:
-        d: The dict to keep the cache in, or None to open one. The cache never closes this dict.
-        path: The directory of the dict to open if `d` is None. If `arguments` contain an `address`, the dict is opened
+        d: An open dict, which the cache never closes. Or a `replidict:` URL, whose settings override the arguments.
+        path: The directory or URL of the dict to open if `d` is None. With an `address`, the dict is opened
             immediately, otherwise when the cache is first used.
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
@@ -53,9 +75,10 @@ class ReplidictCache(BaseCache):
     """Encodes all values except ints. With None, values are stored as they are. Programs and libraries such as
     Flask-Caching may set this."""
 
+    @_also_as_factory
     def __init__(
         self,
-        d: ReplicatedDict[str, Any] | None = None,
+        d: ReplicatedDict[str, Any] | str | None = None,
         *,
         path: str | os.PathLike[str] | None = None,
         prefix: str = "cachelib/",
@@ -65,17 +88,24 @@ class ReplidictCache(BaseCache):
         ignore_delete_many_errors: bool = True,
         **arguments: Any,
     ) -> None:
+        own = {"prefix": prefix, "pickle": pickle, "linearizable": linearizable, "default_timeout": default_timeout}
+        d, settings = dict_and_settings(d, path, **own, **arguments)
+        self._prefix, pickle, linearizable, default_timeout = map(settings.pop, own)
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._linearizable = linearizable_of(linearizable)
-        self._open = opener(d, path, prefix, arguments, linearizable)
-        self._prefix = prefix
+        self._opener = opener(d, self._prefix, settings, linearizable)
         if pickle:
             self.serializer = RedisSerializer()
 
-    def _key(self, key: str) -> str:
-        """Convert a cache key to the key that is used in the dict (rule 2)."""
+    @property
+    def _own(self) -> str:
+        """The prefix of the entries that this cache reads and writes (rule 2)."""
         kind = "plain" if self.serializer is None else type(self.serializer).__name__
-        return fitted(self._open(), f"{self._prefix}{kind}/", f"{key}")
+        return f"{self._prefix}{kind}/"
+
+    def _key(self, key: str) -> str:
+        """Convert a cache key to the key that is used in the dict."""
+        return fitted(self._opener(), self._own, f"{key}")
 
     def _ttl(self, timeout: int | timedelta | None) -> float | None:
         """Convert a timeout. In cachelib, 0 means never, and a negative timeout has already expired."""
@@ -83,7 +113,7 @@ class ReplidictCache(BaseCache):
 
     @property
     def _entries(self) -> TimedEntries:
-        return TimedEntries(self._open())
+        return TimedEntries(self._opener())
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -92,6 +122,7 @@ class ReplidictCache(BaseCache):
         return self.get_many(key)[0]
 
     @override
+    @guarded
     def get_many(self, *keys: str) -> list[Any]:
         made = [self._key(key) for key in keys]
         seen = self._entries.read(made, self._linearizable)
@@ -99,6 +130,7 @@ class ReplidictCache(BaseCache):
             return [self._value(seen.get(key)) for key in made]
 
     @override
+    @guarded
     def has(self, key: str) -> bool:
         made = self._key(key)
         return made in self._entries.read([made], self._linearizable)
@@ -115,23 +147,26 @@ class ReplidictCache(BaseCache):
         return bool(self.set_many({key: value}, timeout))
 
     @override
+    @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
+        entries, made = self._entries, {key: self._key(key) for key in mapping}
         with self._refusing():
-            pairs = {self._key(key): self._stored(value) for key, value in mapping.items()}
-            try:
-                self._entries.set_many(pairs, self._ttl(timeout))
-            except DictFull as error:
-                log_dropped(error)
-                return []
-        return list(mapping)
+            failed = entries.store({made[key]: self._stored(mapping[key]) for key in made}, self._ttl(timeout))
+            for key in made:
+                if made[key] in failed:
+                    _drop_or_raise(failed[made[key]], key)
+        if outdated := [key for key, error in failed.items() if is_too_large(error)]:
+            entries.delete_many(outdated)
+        return [key for key in made if made[key] not in failed]
 
     @override
+    @guarded
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         with self._refusing():
             try:
                 return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
-            except DictFull as error:
-                log_dropped(error)
+            except ReplidictError as error:
+                _drop_or_raise(error, key)
                 return False
 
     def _stored(self, value: Any) -> Any:
@@ -146,11 +181,12 @@ class ReplidictCache(BaseCache):
         return ErrorsWithoutKeys("ReplidictCache(..., pickle=True)" if self.serializer is None else "")
 
     @override
+    @guarded
     def inc(self, key: str, delta: int = 1) -> int | None:
         """Add `delta` to a number, exactly once. An existing key keeps its timeout. A new key gets the default one."""
         try:
             return self._entries.increment(self._key(key), delta, self._ttl(None))  # type: ignore[no-any-return]
-        except DictFull as error:
+        except (DictFull, DiskFull) as error:
             log_dropped(error)
             return None
 
@@ -161,16 +197,27 @@ class ReplidictCache(BaseCache):
     # -- removing -----------------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def delete(self, key: str) -> bool:
         return self._entries.delete(self._key(key))
 
     @override
+    @guarded
     def delete_many(self, *keys: str) -> list[Any]:
         self._entries.delete_many([self._key(key) for key in keys])
         return list(keys)
 
     @override
+    @guarded
     def clear(self) -> bool:
-        """Remove all keys with this cache's prefix, whatever serializer they were stored with."""
-        self._entries.clear(self._prefix)
+        """Remove all keys with this cache's prefix, whatever serializer they were stored with. Raises
+        `AccessDenied` if a token doesn't allow that for this cache's own entries."""
+        self._entries.clear(self._prefix, self._own)
         return True
+
+
+def _drop_or_raise(error: ReplidictError, key: str) -> None:
+    """Log that there is no room for an entry, or raise the error (rule 3)."""
+    if not lacks_room(error) or (is_too_large(error) and f"{key}".startswith(_SESSIONS)):
+        raise error
+    log_dropped(error)

@@ -39,9 +39,10 @@ from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, solar
 from typing_extensions import override
 
-from replidict import ClosedError, EncodingError, ReplidictError, SecurityError, StorageError
+from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import argument_of, completed, opener
+from replidict.contrib.opened import completed, opener, token_has_ended
+from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
 
 __all__ = ["Scheduler"]
 
@@ -77,9 +78,9 @@ class Scheduler(beat.Scheduler):
     One beat sends the tasks, and the times of the last runs are replicated. Each run is sent at most once. A run is
     lost if the sender crashes in the moment between recording it and handing it to the broker.
 
-    The Celery setting `beat_replidict` is a dict with the arguments of `ReplicatedDict`, where `share` is True by
-    default. Or it has `connect`, with the addresses of a cluster, and the other arguments of `ReplicatedDict.connect`.
-    By default, the process copies only the scheduler's keys. The setting may also have these keys:
+    The Celery setting `beat_replidict` is a `replidict:` URL, or a dict with the arguments of `ReplicatedDict`, where
+    `share` is True by default. Or the dict has `connect`, with the addresses of a cluster, and the other arguments of
+    `ReplicatedDict.connect`. By default, the process copies only the scheduler's keys. There are two more settings:
 
     - `ttl`: Another beat takes over within this many seconds after the sender has failed. The default is 10.
     - `prefix`: The prefix of the scheduler's keys. Beats with the same prefix elect one sender. The default is
@@ -98,14 +99,13 @@ class Scheduler(beat.Scheduler):
         self._renew_at = self._rest_until = self._log_at = -math.inf  # by the monotonic clock
         self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
         self._claim: tuple[ScheduleEntry, _Record] | None = None  # a run that may be claimed, and has not been sent
-        self._send_failed = False
+        self._send_failed = self._was_connected = False
         super().__init__(app, *args, **kwargs)
 
     @override
     def setup_schedule(self) -> None:
-        arguments = dict(self._arguments)
         with _blaming_the_setting():
-            self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments, None)
+            self._dict = opener(None, self._prefix, self._arguments, None)
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
@@ -118,6 +118,8 @@ class Scheduler(beat.Scheduler):
     @override
     def tick(self, *args: Any, **kwargs: Any) -> float:
         wait = min(POLL * self._ttl, self.max_interval)
+        d = self._dict.current
+        self._was_connected |= d is not None
         try:
             due = self._due_entries() if self._elect() else []
             if self._claim is not None and any(entry is self._claim[0] for entry, _ in due):
@@ -125,8 +127,7 @@ class Scheduler(beat.Scheduler):
             if due or self._claim is not None:
                 self._send(due)
         except ReplidictError as error:
-            reconnects = isinstance(error, StorageError) and self._arguments.get("connect") is not None
-            if isinstance(error, ClosedError | EncodingError | SecurityError | StorageError) and not reconnects:
+            if not self._may_pass(error, d):
                 raise  # waiting would not help, so let beat exit
             self._log_outage("beat sends nothing until it can use the cluster again: %s", error)
             return wait
@@ -139,6 +140,15 @@ class Scheduler(beat.Scheduler):
     def close(self) -> None:
         self._resign()
         super().close()
+
+    def _may_pass(self, error: ReplidictError, d: ReplicatedDict[str, Any] | None) -> bool:
+        """Whether beat may work again after an error. `d` is the dict that was open before the call, if any."""
+        if isinstance(error, SecurityError):
+            awaits_new_token = d is None and self._was_connected and callable(self._arguments.get("token"))
+            return awaits_new_token or token_has_ended(d)
+        if isinstance(error, StorageError):
+            return self._arguments.get("connect") is not None
+        return not isinstance(error, ClosedError | EncodingError)
 
     def _log_outage(self, message: str, error: Exception) -> None:
         if time.monotonic() >= self._log_at:
@@ -307,14 +317,17 @@ class Scheduler(beat.Scheduler):
 def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     """Return the arguments that open the dict, the prefix and the ttl."""
     setting = app.conf.get("beat_replidict")
+    if is_url(setting):
+        setting = {"path": setting}
     if not isinstance(setting, Mapping) or not (setting.get("path") or setting.get("connect")):
         raise ImproperlyConfigured(
             'the setting beat_replidict must be a dict with "path" and the other arguments of ReplicatedDict, such as '
             '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" and the addresses of a '
-            "cluster"
+            "cluster, or a URL such as replidict://?connect=HOST:PORT,HOST:PORT"
         )
     with _blaming_the_setting():
         arguments = {name: argument_of(name, value) for name, value in setting.items()}
+        arguments = with_files(settings_of(arguments.get("path"), arguments))
     prefix, ttl = arguments.pop("prefix", f"celery/{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')

@@ -12,39 +12,58 @@ Rules:
    timeout.
 3. Reads include every write that has completed in any process, because a user's next request may be handled by a
    different worker. The option `linearizable` turns this off.
-4. If the dict is full, a write fails as it does with memcached: it raises no error, and a key doesn't keep its old
-   value. A session has no other copy, so saving one raises `DictFull` instead.
+4. If the dict is full or a value is too large, a write fails as it does with memcached: it raises no error, and a key
+   doesn't keep its old value. A session has no other copy, so saving one raises the error instead.
+5. `MAX_ENTRIES` counts and evicts only the entries with the alias's own `KEY_PREFIX`. Aliases often have the same one,
+   so a session is evicted only to make room for another session.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Mapping
+import warnings
+from collections.abc import Iterable, Mapping
 from decimal import Decimal
+from functools import cached_property
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSIONS
 from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache import caches
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.core.cache.backends.redis import RedisSerializer
 from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
-from replidict import DictFull, ReplicatedDict, ReplidictError
-from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, copy_for, log_dropped, ttl_of
-from replidict.contrib.keys import fitted
-from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
+from replidict import ReplicatedDict, ReplidictError
+from replidict.api.for_adapters import outermost, redacted
+from replidict.contrib.calls import ErrorsWithoutKeys, guarded
+from replidict.contrib.entries import (
+    DEADLINES,
+    EntriesRead,
+    TimedEntries,
+    before_a_write,
+    copy_for,
+    lacks_room,
+    log_dropped,
+    prefixes_of,
+    ttl_of,
+)
+from replidict.contrib.keys import digest, fitted
+from replidict.contrib.opened import Opener, close_all, completed
+from replidict.contrib.settings import linearizable_of, settings_of
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
 PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
-"""The key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
+"""The default key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
 
 CACHED_DB = "django.contrib.sessions.cached_db"
 """The key prefix of sessions that are also in the database. Importing it from Django would need the app `sessions`."""
 
-DJANGOS = {"pickle", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
+DJANGOS = {"pickle", "prefix", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
 """The entries of OPTIONS that are not arguments of `ReplicatedDict`."""
 
 _ABSENT: Any = object()
@@ -57,9 +76,10 @@ have too many digits."""
 class ReplidictCache(BaseCache):
     """A Django cache in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
-    `LOCATION` is the node's directory. `OPTIONS` may contain arguments of `ReplicatedDict` (`share` is True by
-    default), `pickle`, and Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`. To use a cluster
-    without being a member, leave out `LOCATION`, and give `connect` and other arguments of `ReplicatedDict.connect`.
+    `LOCATION` is the node's directory, or a `replidict:` URL, whose settings override `OPTIONS`. `OPTIONS` may contain
+    arguments of `ReplicatedDict` (`share` is True by default), or `connect` and those of `ReplicatedDict.connect`. It
+    may also contain `pickle`, Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`, and `prefix`. A prefix
+    such as "pages/" keeps an alias's entries apart from all others, also for `clear`.
 
     A read sees every write that has returned in any process, so it needs a majority of the cluster. It is one request,
     and the process copies no entries. With `"linearizable": False` in `OPTIONS`, the process copies them instead. Reads
@@ -76,17 +96,20 @@ class ReplidictCache(BaseCache):
     """
 
     def __init__(self, location: str | os.PathLike[str], params: dict[str, Any]) -> None:
-        super().__init__(params)
-        options = params.get("OPTIONS", {})
-        self._location = location
-        self._pickles = RedisSerializer() if options.get("pickle") else None
-        self._prefix = PLAIN if self._pickles is None else PICKLED
+        self._location = None  # the directory, for errors; they must not show a URL, which may contain a secret
         try:
+            options = settings_of(location, params.get("OPTIONS", {}))
+            self._location = path = options.pop("path")
+            super().__init__({**params, "OPTIONS": options})
+            self._pickles = RedisSerializer() if options.get("pickle") else None
+            self._prefixes = _prefixes_under(options.get("prefix"))
+            self._prefix = self._prefixes[self._pickles is not None]
             self._linearizable = linearizable_of(options.get("linearizable", True))
             arguments = {name: options[name] for name in options.keys() - DJANGOS}
-            self._source = completed(location, arguments, copy_for(self._prefix, self._linearizable))
+            self._source = completed(path, arguments, copy_for(self._prefix, self._linearizable))
         except (TypeError, ValueError) as error:
             raise self._misconfigured(error) from error
+        self._opener = Opener(self._source, prefixes_of(self._prefix))
         self._refusing = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
         # There is no limit unless the settings contain one: Django's default of 300 entries would evict sessions that
         # are in use.
@@ -95,7 +118,7 @@ class ReplidictCache(BaseCache):
     @property
     def _dict(self) -> ReplicatedDict[str, Any]:
         try:
-            return opened(self._source)
+            return self._opener()
         except ReplidictError:
             raise
         except (TypeError, ValueError) as error:
@@ -115,11 +138,23 @@ class ReplidictCache(BaseCache):
 
     def _misconfigured(self, error: Exception) -> ImproperlyConfigured:
         where = f" in {str(self._location)!r}" if self._location else ""
-        return ImproperlyConfigured(f"OPTIONS of the cache{where}: {error}")
+        return ImproperlyConfigured(f"LOCATION or OPTIONS of the cache{where}: {error}")
 
     @override
     def make_and_validate_key(self, key: Any, version: int | None = None) -> str:
-        return fitted(self._dict, self._prefix, super().make_and_validate_key(key, version))
+        name = self.make_key(key, version=version)
+        if not _is_session(key):  # Django's warning would show the session id
+            self.validate_key(name)
+        made = fitted(self._dict, self._prefix, name)
+        return self._own + digest(name) if self._limited and not made.endswith(name) else made  # rule 5
+
+    @property
+    def _own(self) -> str:
+        """What all of this alias's keys in the dict begin with."""
+        if self.key_func is default_key_func:
+            return f"{self._prefix}{self.key_prefix}:"
+        samples = [self.make_key(key, version) for version, key in enumerate("abcdefgh", 1)]
+        return self._prefix + os.path.commonprefix(samples)  # noqa: RUF071 -- these are not paths
 
     def _ttl(self, timeout: Any) -> float | None:
         """Convert Django's `timeout` to seconds. 0 means that the value expires at once, and None means that it never
@@ -132,12 +167,17 @@ class ReplidictCache(BaseCache):
     # -- reading ------------------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         made = self.make_and_validate_key(key, version)
         return self._value(self._entries.read([made], self._linearizable), made, default)
 
     @override
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return self._get_many([*keys], version)  # a second attempt would find an iterator empty
+
+    @guarded
+    def _get_many(self, keys: list[Any], version: int | None) -> dict[Any, Any]:
         made = {key: self.make_and_validate_key(key, version) for key in keys}
         seen = self._entries.read(made.values(), self._linearizable)
         return {key: value for key in made if (value := self._value(seen, made[key], _ABSENT)) is not _ABSENT}
@@ -147,6 +187,7 @@ class ReplidictCache(BaseCache):
         return await sync_to_async(self.get_many, thread_sensitive=True)(keys, version)
 
     @override
+    @guarded
     def has_key(self, key: Any, version: int | None = None) -> bool:
         made = self.make_and_validate_key(key, version)
         return made in self._entries.read([made], self._linearizable)
@@ -170,37 +211,41 @@ class ReplidictCache(BaseCache):
     ) -> list[Any]:
         return self._store(data, timeout, version)
 
+    @guarded
     def _store(self, data: Mapping[Any, Any], timeout: Any, version: int | None) -> list[Any]:
         """Store entries, and return the keys that could not be stored."""
-        pairs = {self.make_and_validate_key(key, version): self._stored(value) for key, value in data.items()}
+        entries, keys = self._entries, {self.make_and_validate_key(key, version): key for key in data}
+        pairs = {made: self._stored(data[key]) for made, key in keys.items()}
         if (ttl := self._ttl(timeout)) != 0:
-            self._make_room(pairs)
-        try:
-            with self._refusing:
-                self._entries.set_many(pairs, ttl)
-        except DictFull as error:
-            _drop_or_raise(error, data)
-            self._entries.delete_many(pairs)
-            return list(data)
-        return []
+            self._make_room(keys)
+        with self._refusing:
+            failed = entries.store(pairs, ttl)
+            for made, error in failed.items():
+                _drop_or_raise(error, keys[made])
+        if failed:
+            entries.delete_many(failed)
+        return [keys[made] for made in failed]
 
     @override
+    @guarded
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made, ttl, stored = self.make_and_validate_key(key, version), self._ttl(timeout), self._stored(value)
         if ttl != 0:
-            self._make_room([made])
-        try:
-            with self._refusing:
+            self._make_room({made: key})
+        with self._refusing:
+            try:
                 return self._entries.add(made, stored, ttl)
-        except DictFull as error:
-            _drop_or_raise(error, [key])
-            return False
+            except ReplidictError as error:
+                _drop_or_raise(error, key)
+                return False
 
     @override
+    @guarded
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         return self._entries.touch(self.make_and_validate_key(key, version), self._ttl(timeout))
 
     @override
+    @guarded
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically (rule 2). The key keeps its timeout."""
         made, entries = self.make_and_validate_key(key, version), self._entries
@@ -213,7 +258,7 @@ class ReplidictCache(BaseCache):
         except (KeyError, TypeError, OverflowError):
             if made in entries.read([made]):
                 raise
-        raise ValueError(f"Key {key!r} not found")
+        raise ValueError(redacted(f"Key {key!r} not found"))
 
     @override
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
@@ -222,38 +267,88 @@ class ReplidictCache(BaseCache):
     # -- removing -----------------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self._entries.delete(self.make_and_validate_key(key, version))
 
     @override
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        self._delete_many([*keys], version)
+
+    @guarded
+    def _delete_many(self, keys: list[Any], version: int | None) -> None:
         self._entries.delete_many([self.make_and_validate_key(key, version) for key in keys])
 
     @override
+    @guarded
     def clear(self) -> None:
-        """Remove the entries of all cache aliases that use this directory, with or without `pickle`. Other keys of the
-        dict are kept."""
-        for prefix in (PLAIN, PICKLED):
-            self._entries.clear(prefix)
+        """Remove the entries of all aliases with this dict and this `prefix`, with or without `pickle`. Other keys of
+        the dict are kept. Raises `AccessDenied` if a token doesn't allow that for this alias's own entries."""
+        for prefix in self._prefixes:
+            self._entries.clear(prefix, self._own)
 
     @before_a_write()
-    def _make_room(self, keys: Collection[str]) -> None:
+    def _make_room(self, keys: Mapping[str, Any]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
-        Entries that expire soonest are evicted first, and those without a timeout last."""
+        Entries that expire soonest are evicted first, and those without a timeout last. `keys` has the caller's keys
+        by those in the dict."""
         if not self._limited:
             return
-        entries, most = self._entries, self._max_entries
-        if len(entries.d.sub(self._prefix)) < most or len(entries.read(keys).stored) == len(keys):
+        entries, most, own = self._entries, self._max_entries, self._own
+        if (count := len(entries.d.sub(own))) < most:
             return
-        seen = entries.listing(self._prefix, linearizable=True)  # another process may just have made room
-        if len(present := seen.stored) >= most:
+        spared = self._spared(own, sessions=not any(map(_is_session, keys.values())))
+        count -= sum(len(entries.d.sub(prefix)) for prefix in spared)
+        if count < most or len(entries.read(keys).stored) == len(keys):
+            return
+        seen = entries.listing(own, linearizable=True)  # another process may just have made room
+        if len(present := [key for key in seen.stored if not key.startswith(spared)]) >= most:
             present.sort(key=seen.expiry)
             entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
 
+    def _spared(self, own: str, sessions: bool) -> tuple[str, ...]:
+        """Return the prefixes under `own` whose entries this alias must not evict (rule 5)."""
+        spared = []
+        for alias in (self, *self._aliases):
+            if alias._own != own:
+                spared.append(alias._own)
+            elif not alias._limited and alias.key_func is not default_key_func:
+                warnings.warn(
+                    "MAX_ENTRIES evicts nothing, because KEY_FUNCTION doesn't tell this cache's entries from those of "
+                    'an alias without a limit: give this cache OPTIONS = {"prefix": "pages/"}',
+                    stacklevel=1,
+                )
+                spared.append(own)
+            elif sessions:
+                spared.append(alias._prefix + alias.make_key(SESSIONS))
+        return outermost(prefix for prefix in spared if prefix.startswith(own))
 
-def _drop_or_raise(error: DictFull, keys: Iterable[Any]) -> None:
-    """Log that these keys were not stored, or raise the error if one of them is a session (rule 4)."""
-    if any(name.startswith(SESSIONS) and not name.startswith(CACHED_DB) for name in map(str, keys)):
+    @cached_property
+    def _aliases(self) -> list[ReplidictCache]:
+        """The caches in the settings that use the same directory or addresses."""
+        found = [each for each in (caches.all() if settings.configured else ()) if isinstance(each, ReplidictCache)]
+        return [each for each in found if each._source.place == self._source.place]
+
+
+def _prefixes_under(prefix: object) -> tuple[str, str]:
+    """Return the prefixes of plain and of pickled entries for the option `prefix` (rule 1)."""
+    if prefix is None:
+        return PLAIN, PICKLED
+    taken = PLAIN, PICKLED, DEADLINES
+    if not isinstance(prefix, str) or prefix.startswith(taken) or any(each.startswith(prefix) for each in taken):
+        raise ValueError(
+            f"prefix={prefix!r}: must be a str such as 'pages/', which overlaps none of {', '.join(taken)}"
+        )
+    return f"{prefix}plain/", f"{prefix}pickle/"
+
+
+def _is_session(key: object) -> bool:
+    return isinstance(key, str) and key.startswith(SESSIONS)
+
+
+def _drop_or_raise(error: ReplidictError, key: Any) -> None:
+    """Log that there is no room for an entry. Raise any other error, and also this one for a session (rule 4)."""
+    if not lacks_room(error) or (_is_session(key) and not key.startswith(CACHED_DB)):
         raise error
     log_dropped(error)
 

@@ -23,7 +23,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from replidict import DictFull, NotCommitted, ReadTimeout, ReplicatedDict, Transaction
+from replidict import (
+    AccessDenied,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    NotCommitted,
+    ReadTimeout,
+    ReplicatedDict,
+    ReplidictError,
+    Transaction,
+)
 from replidict.api.for_adapters import Found, Lookup, fits
 from replidict.contrib.keys import DIGEST_LENGTH, digest
 
@@ -50,9 +60,14 @@ def _deadline(ttl: float) -> int:
     return math.ceil((time.time() + ttl) * 1000)
 
 
+def prefixes_of(prefix: str) -> list[str]:
+    """Return the prefixes of an adapter's entries and of their deadlines."""
+    return [prefix, DEADLINES + prefix]
+
+
 def copy_for(prefix: str, linearizable: bool) -> list[str]:
     """Return what an adapter copies by default. A linearizable read takes a round trip anyway, so it needs nothing."""
-    return [] if linearizable else [prefix, DEADLINES + prefix]
+    return [] if linearizable else prefixes_of(prefix)
 
 
 def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
@@ -68,12 +83,27 @@ LOG_EVERY = 60.0
 _log_at = -math.inf
 
 
-def log_dropped(error: DictFull) -> None:
+def is_too_large(error: ReplidictError) -> bool:
+    """Whether a write has failed because a value exceeds the limit of this process or of its node."""
+    return "Options(max_value_bytes=" in str(error)
+
+
+def lacks_room(error: ReplidictError) -> bool:
+    """Whether a write has failed because a value is too large, or the dict or the disk is full."""
+    return isinstance(error, DictFull | DiskFull) or is_too_large(error)
+
+
+def without_key(error: ReplidictError) -> str:
+    """Return an error's message. If an `EncodingError` names a key, its cause is the same error without the key."""
+    return str(error.__cause__ if isinstance(error.__cause__, EncodingError) else error)
+
+
+def log_dropped(error: ReplidictError) -> None:
     """Log that a cache could not store an entry. Its library reports that with a result, which callers rarely check."""
     global _log_at
     if time.monotonic() >= _log_at:
         _log_at = time.monotonic() + LOG_EVERY
-        logger.warning("the cache can't store new entries: %s", error)
+        logger.warning("the cache can't store new entries: %s", without_key(error))
 
 
 class NotSent(NotCommitted, ReadTimeout):
@@ -87,6 +117,10 @@ def before_a_write() -> Iterator[None]:
         yield
     except ReadTimeout as error:
         raise NotSent(f"this write was not sent, because it needs a read first: {error}") from None
+
+
+_after_the_write = suppress(DictFull, DiskFull, AccessDenied)
+"""If only a deadline is refused, the call has still succeeded, and must not be repeated. The entry has its `ttl`."""
 
 
 class EntriesRead:
@@ -204,12 +238,22 @@ class TimedEntries:
         """Return the keys that `delete_many` of the dict must remove for these entries."""
         return [each for key in keys for each in (key, self.deadline_key(key))]
 
-    def set_many(self, values: Mapping[str, Any], ttl: float | None) -> None:
-        """Store entries. With a `ttl` of 0, remove them instead."""
-        if ttl == 0:
-            self.delete_many(values)
+    def store(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, ReplidictError]:
+        """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`."""
+        try:
+            if ttl == 0:
+                self.delete_many(values)
+            else:
+                self.d.set_many(self.with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
+        except ReplidictError as error:
+            if not lacks_room(error):
+                raise
+            if len(values) < 2 or not is_too_large(error):
+                return dict.fromkeys(values, error)
         else:
-            self.d.set_many(self.with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
+            return {}
+        pairs, half = [*values.items()], len(values) // 2  # one large value must not keep the others out
+        return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store an entry if there is none. Returns whether there was none."""
@@ -244,8 +288,9 @@ class TimedEntries:
             if key not in self.read([key]) and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
-        if total == by and self.read([key]).lacks_deadline(key):  # it had just expired, so the increment created it
-            self._store_deadline(key)
+        with _after_the_write:
+            if total == by and self.read([key]).lacks_deadline(key):  # it had just expired, and was created again
+                self._store_deadline(key)
         return total
 
     async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
@@ -256,21 +301,22 @@ class TimedEntries:
             if is_absent and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         total = await a.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
-        if total == by and (await self.aread([key])).lacks_deadline(key):
-            await self._astore_deadline(key)
+        with _after_the_write:
+            if total == by and (await self.aread([key])).lacks_deadline(key):
+                await self._astore_deadline(key)
         return total
 
     def _store_deadline(self, key: str) -> None:
         """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
-        the entry meanwhile. If the dict is full, the entry has only its `ttl`, and the call has still succeeded."""
-        with suppress(DictFull):
+        the entry meanwhile."""
+        with _after_the_write:
             while left := (seen := self.read([key])).ttl(key):
                 at, revision = self.deadline_key(key), seen.deadline_revision(key)
                 if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
                     return
 
     async def _astore_deadline(self, key: str) -> None:
-        with suppress(DictFull):
+        with _after_the_write:
             while left := (seen := await self.aread([key])).ttl(key):
                 at, revision = self.deadline_key(key), seen.deadline_revision(key)
                 if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
@@ -285,17 +331,18 @@ class TimedEntries:
         """Remove entries."""
         self.d.delete_many(self.with_deadline_keys(keys), timeout=self._timeout)
 
-    def clear(self, prefix: str) -> int:
-        """Remove all entries whose keys start with a prefix. Returns how many there were."""
-        keys = _entries_among(self._lookup(True).under(prefix))
-        deadlines = self._lookup().under(DEADLINES + prefix)  # some may have lost their entries
+    def clear(self, prefix: str, own: str | None) -> int:
+        """Remove all entries whose keys start with a prefix, as far as a token allows that. Returns how many there
+        were. Raises `AccessDenied` if that might leave an entry whose key starts with `own`."""
+        keys = _entries_among(self._lookup(True).to_clear(prefix, own))
+        deadlines = self._lookup().to_clear(DEADLINES + prefix)  # some may have lost their entries
         self.d.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
         return len(keys)
 
-    async def aclear(self, prefix: str) -> int:
+    async def aclear(self, prefix: str, own: str | None) -> int:
         """See `clear`."""
-        keys = _entries_among(await self._lookup(True).aunder(prefix))
-        deadlines = await self._lookup().aunder(DEADLINES + prefix)
+        keys = _entries_among(await self._lookup(True).ato_clear(prefix, own))
+        deadlines = await self._lookup().ato_clear(DEADLINES + prefix)
         await self.d.aio.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
         return len(keys)
 
@@ -316,7 +363,7 @@ class TimedEntries:
             t.delete_many(self.with_deadline_keys([key]))
 
 
-def _entries_among(found: Found) -> list[str]:
+def _entries_among(found: Iterable[str]) -> list[str]:
     return [key for key in found if not key.startswith(DEADLINES)]
 
 

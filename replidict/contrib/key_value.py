@@ -31,9 +31,11 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
+from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
-from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
+from replidict.contrib.opened import opener
+from replidict.contrib.settings import dict_and_settings, linearizable_of
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -49,10 +51,10 @@ class ReplidictStore(
     """A py-key-value-aio store in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
     Args:
-        d: An open `ReplicatedDict` or `AsyncDict` to use instead of a directory. The store never closes it.
-        path: The directory of the dict to open if `d` is None. The dict is opened immediately if `address` is given,
-            otherwise on first use. It is closed at exit. Within a process, all stores with the same directory share one
-            dict.
+        d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL, whose settings
+            override the arguments.
+        path: The directory or URL of the dict to open if `d` is None. The dict is opened immediately if `address` is
+            given, otherwise on first use. It is closed at exit.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
         default_collection: The collection for calls that don't name one.
         linearizable: Whether a read sees every write that has returned in any process. With False, this process
@@ -71,7 +73,7 @@ class ReplidictStore(
 
     def __init__(
         self,
-        d: ReplicatedDict[str, Any] | AsyncDict[str, Any] | None = None,
+        d: ReplicatedDict[str, Any] | AsyncDict[str, Any] | str | None = None,
         *,
         path: str | os.PathLike[str] | None = None,
         prefix: str = "key_value/",
@@ -79,32 +81,36 @@ class ReplidictStore(
         linearizable: bool = True,
         **arguments: Any,
     ) -> None:
+        own = {"prefix": prefix, "default_collection": default_collection, "linearizable": linearizable}
+        d, settings = dict_and_settings(d, path, **own, **arguments)
+        prefix, default_collection, linearizable = map(settings.pop, own)
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
         self._linearizable = linearizable_of(linearizable)
-        self._open = opener(d, path, prefix, arguments, linearizable)
+        self._opener = opener(d, prefix, settings, linearizable)
         self._prefix = prefix
 
     @override
     async def setup(self) -> None:
         """Open the dict if it is not open. The base class calls this before every operation."""
-        if self._open.would_block:
-            await asyncio.to_thread(self._open)
+        if self._opener.would_block:
+            await asyncio.to_thread(self._opener)
         await super().setup()
 
     def _part(self, collection: str) -> str:
         """Return the prefix of a collection's keys in the dict. The keys of other collections never begin with it."""
         name = quote(collection, safe="", errors="surrogatepass")
-        return fitted(self._open(), self._prefix, name, room=1 + DIGEST_LENGTH) + "/"
+        return fitted(self._opener(), self._prefix, name, room=1 + DIGEST_LENGTH) + "/"
 
     def _keys(self, collection: str, keys: Iterable[str]) -> list[str]:
         """Convert a collection's keys to the keys that are used in the dict."""
-        d, part = self._open(), self._part(collection)
+        d, part = self._opener(), self._part(collection)
         return [fitted(d, part, key) for key in keys]
 
     @property
     def _entries(self) -> TimedEntries:
-        return TimedEntries(self._open())
+        return TimedEntries(self._opener())
 
+    @guarded
     async def _listed(self, prefix: str, linearizable: bool) -> list[str]:
         """Return the keys of the entries that begin with `prefix`, without that prefix."""
         seen = await self._entries.alisting(prefix, linearizable)
@@ -117,6 +123,7 @@ class ReplidictStore(
         return (await self._get_managed_entries(collection=collection, keys=[key]))[0]
 
     @override
+    @guarded
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
         made = self._keys(collection, keys)
         seen = await self._entries.aread(made, self._linearizable)
@@ -140,6 +147,7 @@ class ReplidictStore(
     ) -> None:
         await self._put(collection, dict(zip(keys, managed_entries, strict=True)), ttl)
 
+    @guarded
     async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
         entries, ttl = self._entries, ttl_of(timeout)
         values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
@@ -158,6 +166,7 @@ class ReplidictStore(
         return await self._delete_managed_entries(collection=collection, keys=[key]) > 0
 
     @override
+    @guarded
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
         entries, stored = self._entries, set(self._keys(collection, keys))
         a, seen = entries.d.aio, await entries.aread(stored, linearizable=True)
@@ -189,9 +198,10 @@ class ReplidictStore(
         await self._clear(self._prefix)
         return True
 
+    @guarded
     async def _clear(self, prefix: str) -> None:
         """Remove the entries whose keys begin with `prefix`, and their deadlines."""
-        a = self._open().aio
+        a = self._opener().aio
         await asyncio.gather(a.sub(DEADLINES + prefix).clear(), (a.sub(prefix) if prefix else a).clear())
 
 

@@ -16,7 +16,6 @@ import logging
 import math
 import time
 from typing import TYPE_CHECKING, Any
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 import limits.aio.storage
 import limits.storage
@@ -25,9 +24,11 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
+from replidict.contrib.calls import guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, ttl_of
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import argument_of, linearizable_of, opener
+from replidict.contrib.opened import opener
+from replidict.contrib.settings import CHOICES, linearizable_of, parse_url
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -42,6 +43,10 @@ CHECK_TIMEOUT = 0.8
 
 STEPS = 200
 """The number of buckets in a moving window. Each bucket's hits are stored as one count, to keep the value small."""
+
+
+class _InvalidUrl(ConfigurationError, ValueError):
+    """The error that `limits` specifies for a wrong URI, and the one that the other adapters raise."""
 
 
 def _recent(hits: list[tuple[float, int]], expiry: int, now: float) -> list[tuple[float, int]]:
@@ -113,17 +118,16 @@ class ReplidictStorage(
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        parts = urlsplit(uri or "")
-        arguments = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable, **arguments}
-        arguments |= {name: argument_of(name, text) for name, text in parse_qsl(parts.query)}
-        self._prefix, self._timeout = arguments.pop("prefix"), arguments.pop("timeout")
-        self._linearizable = linearizable_of(arguments.pop("linearizable"))
-        if parts.netloc or (d is not None) + bool(parts.path) + (arguments.get("connect") is not None) != 1:
-            raise ConfigurationError(
-                "give one of these: a directory of this machine, replidict:///DIRECTORY; the nodes to connect to, "
-                "replidict://?connect=HOST:PORT,HOST:PORT; or an open dict, d="
-            )
-        self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments, self._linearizable)
+        own: dict[str, Any] = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable}
+        try:
+            settings = own | arguments | parse_url(uri or "")
+        except ValueError as error:
+            raise _InvalidUrl(str(error)) from None
+        prefix, timeout, linearizable = map(settings.pop, own)
+        self._prefix, self._timeout, self._linearizable = prefix, timeout, linearizable_of(linearizable)
+        if sum(each is not None for each in (d, settings["path"], settings.get("connect"))) != 1:
+            raise _InvalidUrl(f"{CHOICES}; or an open dict, d=")
+        self._opener = opener(d, prefix, settings, linearizable)
 
     def _open(self) -> ReplicatedDict[str, Any]:
         """Return the dict, opening it if necessary."""
@@ -137,6 +141,7 @@ class ReplidictStorage(
     def _entries(self) -> TimedEntries:
         return TimedEntries(self._open(), self._timeout)
 
+    @guarded
     def _read(self, *keys: str) -> EntriesRead:
         """Read keys of the dict (rule 3)."""
         return self._entries.read(keys, self._linearizable)
@@ -158,6 +163,7 @@ class ReplidictStorage(
     # -- fixed windows ------------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         return int(self._entries.increment(self._fixed(key), amount, ttl_of(expiry)))
 
@@ -174,6 +180,7 @@ class ReplidictStorage(
     # -- moving windows -----------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         d = self._open()
         with before_a_write():
@@ -202,6 +209,7 @@ class ReplidictStorage(
     # -- sliding windows ----------------------------------------------------------------------------------------------
 
     @override
+    @guarded
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         d = self._open()
         with before_a_write():
@@ -223,6 +231,7 @@ class ReplidictStorage(
         return _sliding_window(self._read(*keys), keys, expiry, now)
 
     @override
+    @guarded
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         self._open().delete_many(self._sliding(key, expiry, time.time()), timeout=self._timeout)
 
@@ -237,10 +246,12 @@ class ReplidictStorage(
         return True
 
     @override
+    @guarded
     def reset(self) -> int:
-        return self._entries.clear(self._prefix)
+        return self._entries.clear(self._prefix, own=self._prefix)
 
     @override
+    @guarded
     def clear(self, key: str) -> None:
         self._entries.delete_many([self._fixed(key), self._moving(key)])
 
@@ -269,19 +280,21 @@ class AsyncReplidictStorage(
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, linearizable=linearizable, **arguments)
-        self._timeout = self._sync._timeout
+        self._timeout, self._opener = self._sync._timeout, self._sync._opener
 
     async def _open(self) -> AsyncDict[str, Any]:
         """Return the dict. If it is not open, open it in another thread, so that the event loop is not blocked."""
-        if self._sync._opener.would_block:
+        if self._opener.would_block:
             await asyncio.to_thread(self._sync._open)
         return self._sync._open().aio
 
+    @guarded
     async def _read(self, *keys: str) -> EntriesRead:
         """Read keys of the dict, which must be open (rule 3)."""
         return await self._sync._entries.aread(keys, self._sync._linearizable)
 
     @override
+    @guarded
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         await self._open()
         return int(await self._sync._entries.aincrement(self._sync._fixed(key), amount, ttl_of(expiry)))
@@ -299,6 +312,7 @@ class AsyncReplidictStorage(
         return _end(await self._read(fixed), fixed)
 
     @override
+    @guarded
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         a, body = await self._open(), self._sync._acquire_moving
         with before_a_write():
@@ -311,6 +325,7 @@ class AsyncReplidictStorage(
         return _moving_window((await self._read(moving)).get(moving, []), expiry)
 
     @override
+    @guarded
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         a, body = await self._open(), self._sync._acquire_sliding
         with before_a_write():
@@ -323,6 +338,7 @@ class AsyncReplidictStorage(
         return _sliding_window(await self._read(*keys), keys, expiry, now)
 
     @override
+    @guarded
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         a = await self._open()
         await a.delete_many(self._sync._sliding(key, expiry, time.time()), timeout=self._timeout)
@@ -337,11 +353,13 @@ class AsyncReplidictStorage(
         return True
 
     @override
+    @guarded
     async def reset(self) -> int:
         await self._open()
-        return await self._sync._entries.aclear(self._sync._prefix)
+        return await self._sync._entries.aclear(self._sync._prefix, own=self._sync._prefix)
 
     @override
+    @guarded
     async def clear(self, key: str) -> None:
         a = await self._open()
         keys = self._sync._entries.with_deadline_keys([self._sync._fixed(key), self._sync._moving(key)])

@@ -1,13 +1,13 @@
 """Opens the dict for adapters that are configured with a directory, or with the addresses to connect to. Within a
-process, all adapters with the same directory, or with the same addresses and token, share one dict.
+process, all adapters with the same directory, or with the same addresses and token, share one dict. Each adapter keeps
+its own timeout.
 
 A shared dict copies what any of its adapters needs. If an adapter is created later and needs more, its first call
 replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end. A
 program that keeps creating adapters, for instance one for each customer, soon gets a dict that copies everything.
 
-A connected dict stops for good if its cluster is restored or founded again. Its adapters then connect again.
-
-Keys may be secrets, such as session ids or tokens, so `ErrorsWithoutKeys` strips them from encoding errors.
+A connected dict stops for good if its cluster is restored or founded again, or if its token is revoked or narrowed. Its
+adapters then connect again, and read the token again if it is a file or a function.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ import sys
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
-from functools import partial
 from inspect import signature
+from pathlib import Path
 from typing import Any
 
-from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import prefixes_to_copy
-from replidict.contrib.entries import copy_for
+from replidict import AccessDenied, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict.api.for_adapters import has_failed, prefixes_to_copy, seconds_of, with_timeout
+from replidict.contrib.entries import copy_for, prefixes_of
 from replidict.contrib.keys import digest
+from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
@@ -46,8 +46,8 @@ REPLACEMENTS = 3
 """How often a dict is replaced at most. Its last replacement copies everything."""
 
 
-_Key = tuple[str, str]
-"""A place, and the digest of the token."""
+_Key = tuple[str, Hashable]
+"""A place, and what identifies the credentials."""
 
 
 @dataclass(frozen=True)
@@ -57,24 +57,50 @@ class Source:
     place: str
     """The directory or the addresses."""
     arguments: dict[str, Any] = field(repr=False)
-    """The arguments for `open_dict`, except `copy`. They include the credentials."""
+    """The arguments for `open_dict`, except `copy` and `timeout`. They include the credentials."""
     prefixes: tuple[str, ...]
     """What to copy. The empty prefix stands for everything."""
     key: _Key
     """Sources with the same key share a dict."""
+    timeout: float
 
 
-_opened: dict[_Key, tuple[Source, ReplicatedDict[str, Any]]] = {}
+@dataclass
+class _Shared:
+    """A dict that adapters share."""
+
+    source: Source
+    d: ReplicatedDict[str, Any]
+    is_outdated: bool = False
+    views: dict[float, ReplicatedDict[str, Any]] = field(default_factory=dict)
+
+    @property
+    def must_reopen(self) -> bool:
+        return self.is_outdated or must_reconnect(self.d)
+
+    def view(self, timeout: float) -> ReplicatedDict[str, Any]:
+        """Return the dict for an adapter with this timeout."""
+        if timeout == self.source.timeout:
+            return self.d
+        if timeout not in self.views:
+            self.views[timeout] = with_timeout(self.d, timeout)
+        return self.views[timeout]
+
+
+_opened: dict[_Key, _Shared] = {}
 _needed: dict[_Key, set[str]] = {}  # the prefixes of all adapters that share a dict
 _replacements = Counter[_Key]()
 _replaced: dict[threading.Timer, ReplicatedDict[str, Any]] = {}  # until each timer has closed its dict
 _opening = threading.RLock()
-_stopped: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
+_connected: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
 
 
 def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> ReplicatedDict[str, Any]:
     """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`.
-    An embedded node has all keys, whatever `copy` says."""
+    They may include `token_file` or `secret_file`. An embedded node has all keys, whatever `copy` says."""
+    arguments = with_files(arguments)
+    if isinstance(secret := arguments.get("secret"), SecretFiles):
+        arguments["secret"] = secret.read()
     if connect is None:
         _refuse_token(arguments)
         if not arguments.get("share"):
@@ -82,8 +108,10 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
         return ReplicatedDict(**arguments)
     if arguments.pop("path", None):
         raise TypeError(_NOT_BOTH)
-    d: ReplicatedDict[str, Any] = ReplicatedDict.connect(_listed(connect), **arguments)
-    d.on_stop(partial(_note_stop, weakref.ref(d)))  # a strong reference would keep the dict open
+    if callable(token := arguments.get("token")):
+        arguments["token"] = token()
+    d: ReplicatedDict[str, Any] = ReplicatedDict.connect(listed(connect), **arguments)
+    _connected[id(d)] = d
     return d
 
 
@@ -93,21 +121,35 @@ def _refuse_token(arguments: dict[str, Any]) -> None:
         raise TypeError("token= goes with connect=: a process that opens a directory has access to all keys")
 
 
-def _note_stop(reference: weakref.ref[ReplicatedDict[str, Any]], error: ReplidictError) -> None:
-    if (d := reference()) is not None:
-        _stopped[id(d)] = d
-
-
 def must_reconnect(d: ReplicatedDict[str, Any]) -> bool:
     """Whether `open_dict` has connected this dict, and an error has stopped it. A node that has stopped is not opened
     again, because its directory needs attention."""
-    return id(d) in _stopped
+    return has_failed(d) and id(d) in _connected
 
 
-def _listed(addresses: str | Iterable[str]) -> list[str]:
-    return (
-        [each.strip() for each in addresses.split(",") if each.strip()] if isinstance(addresses, str) else [*addresses]
-    )
+def token_has_ended(d: ReplicatedDict[str, Any] | None) -> bool:
+    """Whether a call was denied because the token was revoked or narrowed, and not because it lacks a right. `d` is
+    what `Opener.current` was before that call."""
+    if d is None:
+        return False
+    with suppress(ReplidictError):
+        d.barrier(timeout=CATCH_UP_WITHIN)  # the node may refuse a write just before it ends the connection
+    return must_reconnect(d)
+
+
+def _identity_of(arguments: Mapping[str, Any]) -> Hashable:
+    """Return what is equal for adapters that may share a connection. It shows no credentials."""
+    token, secret = arguments["token"], arguments["secret"]
+    if token is None:
+        return secret if isinstance(secret, SecretFiles) else None
+    if isinstance(token, TokenFile):
+        return token
+    if not callable(token):
+        return digest(str(token))
+    owner = getattr(token, "__self__", token)  # each lookup of a method creates a new object
+    if isinstance(owner, Path):
+        return TokenFile(str(owner.absolute()))
+    return id(owner), getattr(token, "__name__", None)
 
 
 def completed(
@@ -119,39 +161,42 @@ def completed(
     Raises `TypeError` if `arguments` contains a name that is not accepted, or both `path` and `connect` are given.
     Raises `ValueError` if `copy` is invalid.
     """
-    arguments = dict(arguments)
+    arguments = with_files(arguments)
     prefixes = prefixes_to_copy(arguments.pop("copy", copy))
     if (connect := arguments.pop("connect", None)) is not None:
         if path:
             raise TypeError(_NOT_BOTH)
         bound = _CONNECT_SIGNATURE.bind(connect, **arguments)
         bound.apply_defaults()
-        arguments = {"connect": _listed(connect), **bound.kwargs}
-        place = ",".join(map(str, arguments["connect"]))
+        arguments = {"connect": listed(connect), **bound.kwargs}
+        place, identity = ",".join(map(str, arguments["connect"])), _identity_of(arguments)
     else:
         _refuse_token(arguments)
-        place = os.path.realpath(expand_home(path or ""))
+        place, identity = os.path.realpath(expand_home(path or "")), None
         bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
         bound.apply_defaults()
         arguments = bound.arguments
+        if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
+            arguments["peers"] = tuple(arguments["peers"])
     del arguments["copy"]
     copied = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
-    source = Source(place, arguments, copied, (place, digest(str(arguments.get("token")))))
+    source = Source(place, arguments, copied, (place, identity), seconds_of(arguments.pop("timeout"), "timeout"))
     _needed.setdefault(source.key, set()).update(source.prefixes)
     return source
 
 
 def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
     """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
-    if (found := _opened.get(source.key)) is None or must_reconnect(found[1]):
+    if (shared := _opened.get(source.key)) is None or shared.must_reopen:
         return None
-    (present, d), arguments = found, source.arguments
+    present, arguments = shared.source, source.arguments
     if present.arguments is not arguments and present.arguments != arguments:
-        names = ", ".join(name for name in arguments if arguments[name] != present.arguments[name])
-        raise ValueError(
-            f"this process has opened {source.place!r} with different arguments: give the same {names} everywhere"
-        )
-    return d if all(prefix.startswith(present.prefixes) for prefix in source.prefixes) else None
+        names = ", ".join(name for name in arguments if name != "token" and arguments[name] != present.arguments[name])
+        if names:
+            raise ValueError(
+                f"this process has opened {source.place!r} with different arguments: give the same {names} everywhere"
+            )
+    return shared.view(source.timeout) if all(each.startswith(present.prefixes) for each in source.prefixes) else None
 
 
 def opened(source: Source) -> ReplicatedDict[str, Any]:
@@ -166,7 +211,7 @@ def opened(source: Source) -> ReplicatedDict[str, Any]:
         return d
     # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
     lock = _opening
-    if not lock.acquire(timeout=_timeout_of(source) if "connect" in source.arguments else -1):
+    if not lock.acquire(timeout=source.timeout if "connect" in source.arguments else -1):
         raise ReadTimeout(f"this process has not connected to {source.place} yet: check that the nodes are reachable")
     try:
         return _open(source) if (d := _usable(source)) is None else d
@@ -174,28 +219,30 @@ def opened(source: Source) -> ReplicatedDict[str, Any]:
         lock.release()
 
 
-def _timeout_of(source: Source) -> float:
-    timeout: float | timedelta = source.arguments["timeout"]
-    return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-
-
 def _open(source: Source) -> ReplicatedDict[str, Any]:
     """Open a dict that copies what all its adapters need. If that fails, a dict that works stays in use."""
-    old = _opened[source.key][1] if source.key in _opened else None
-    if old is not None and must_reconnect(old):
-        _opened.pop(source.key)[1].close()
+    old = _opened.get(source.key)
+    if old is not None and old.must_reopen:
+        _opened.pop(source.key).d.close()
         old = None
     needed = _needed.setdefault(source.key, set())
     needed.update(source.prefixes)
     is_last = _replacements[source.key] + (old is not None) >= REPLACEMENTS
-    source = replace(source, prefixes=("",) if is_last else tuple(needed))
-    d = open_dict(**source.arguments, copy=source.prefixes)
+    prefixes = {""} if is_last else set(needed)
+    try:
+        d = open_dict(**source.arguments, timeout=source.timeout, copy=prefixes)
+    except AccessDenied:
+        # The token may only lack the prefix of another adapter, which must not stop this one.
+        in_use = {*source.prefixes, *(old.source.prefixes if old else ())}
+        if in_use == prefixes:
+            raise
+        d = open_dict(**source.arguments, timeout=source.timeout, copy=(prefixes := in_use))
     if old is not None:
         with suppress(ReplidictError):
             d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
-        _close_later(old, GRACE * _timeout_of(source))
+        _close_later(old.d, GRACE * max([old.source.timeout, *old.views]))
         _replacements[source.key] += 1
-    _opened[source.key] = source, d
+    _opened[source.key] = _Shared(replace(source, prefixes=tuple(prefixes)), d)
     return d
 
 
@@ -212,14 +259,21 @@ def _close_replaced(timer: threading.Timer) -> None:
 
 
 class Opener:
-    """Provides an adapter's dict. `source` is that dict, or the result of `completed`."""
+    """Provides an adapter's dict. `source` is that dict, or the result of `completed`. `writes` are the prefixes that
+    a token needs for the adapter."""
 
-    def __init__(self, source: ReplicatedDict[str, Any] | Source) -> None:
-        self._source = source
+    def __init__(self, source: ReplicatedDict[str, Any] | Source, writes: list[str]) -> None:
+        self._source, self.writes = source, writes
 
     def __call__(self) -> ReplicatedDict[str, Any]:
         """Return the dict. Opens it if it is not open."""
         return opened(self._source) if isinstance(self._source, Source) else self._source
+
+    @property
+    def current(self) -> ReplicatedDict[str, Any] | None:
+        """The dict, if an adapter has opened it and it still works."""
+        shared = _opened.get(self._source.key) if isinstance(self._source, Source) else None
+        return None if shared is None or shared.must_reopen else shared.d
 
     @property
     def would_block(self) -> bool:
@@ -227,10 +281,8 @@ class Opener:
         return isinstance(self._source, Source) and _usable(self._source) is None
 
 
-def opener(
-    d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any], linearizable: bool | None
-) -> Opener:
-    """Return a function that returns an adapter's dict: `d`, the dict in the directory `path`, or a connected one.
+def opener(d: Any, prefix: str, settings: Mapping[str, Any], linearizable: bool | None) -> Opener:
+    """Return a function that returns an adapter's dict: `d`, the dict in a directory, or a connected one.
 
     If the dict is a member of a cluster, `opener` opens it immediately, because the other nodes may need this node for
     a majority. With `share=True`, this starts no threads, so a server can still fork. Any other dict is opened when
@@ -238,82 +290,35 @@ def opener(
 
     Args:
         d: A `ReplicatedDict` or an `AsyncDict`, or None.
-        path: The directory, or None.
         prefix: The prefix of the adapter's keys.
-        arguments: Other arguments of `open_dict`; `share=True` is the default for a directory.
+        settings: The arguments of `open_dict`; `share=True` is the default for a directory.
         linearizable: The argument of an adapter that has `TimedEntries`, or None for one that copies its prefix.
 
     Raises:
-        TypeError: Not exactly one of `d`, `path` and `connect` is given, `arguments` is combined with `d`, or
-            `arguments` contains a name that is not accepted.
+        TypeError: Not exactly one of `d`, `path` and `connect` is given, `settings` is combined with `d`, or
+            `settings` contains a name that is not accepted.
         ValueError, ReplidictError: As for `ReplicatedDict`, if the dict is opened immediately.
     """
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
+    arguments, writes = dict(settings), [prefix] if linearizable is None else prefixes_of(prefix)
+    path = arguments.pop("path", None)
     if d is None and (path is not None or arguments.get("connect") is not None):
         source = completed(path, arguments, [prefix] if linearizable is None else copy_for(prefix, linearizable))
         if any(source.arguments.get(name) for name in ("address", "peers", "join", "discover")):
             opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
-        return Opener(source)
+        return Opener(source, writes)
     given = getattr(d, "sync", d)
     if not isinstance(given, ReplicatedDict) or path is not None or arguments:
         raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-    return Opener(given)
+    return Opener(given, writes)
 
 
-def argument_of(name: str, value: Any) -> Any:
-    """Convert an argument from a URI to the type that `ReplicatedDict` expects. Non-strings are returned unchanged. So
-    are invalid booleans, which `ReplicatedDict` will reject."""
-    if isinstance(value, str):
-        if name == "peers":
-            return [each for each in value.split(",") if each]
-        if name == "copy":
-            return {"true": True, "false": False}.get(value.lower(), _listed(value) or value)
-        if name == "timeout":
-            return float(value)
-        if name in ("leader_priority", "voter_count"):
-            return int(value)
-        if name in ("voter", "insecure", "share", "linearizable"):
-            return {"true": True, "false": False}.get(value.lower(), value)
-    return value
-
-
-def linearizable_of(value: object) -> bool:
-    """Check an adapter's argument `linearizable`, and return it. Raises `TypeError` if it is not a bool."""
-    if not isinstance(value, bool):
-        raise TypeError(f"linearizable={value!r}: must be True or False")
-    return value
-
-
-class ErrorsWithoutKeys:
-    """A context manager that re-raises each `EncodingError` with a message that doesn't name the key.
-
-    Args:
-        pickle: The setting that enables pickling, as the user would write it. The error message suggests this setting
-            if it could help. An empty string disables the hint.
-    """
-
-    def __init__(self, pickle: str = "") -> None:
-        self._pickle = pickle
-
-    def __enter__(self) -> None: ...
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, DecodingError):
-            raise DecodingError(f"a value can't be decoded on this machine: {error.__cause__}") from None
-        if isinstance(error, EncodingError):
-            # If the message names a key (see `at_key`), the cause is the same error without the key.
-            cause = error.__cause__
-            text = str(cause if isinstance(cause, EncodingError) else error)
-            # If the message names an option, the key or value is too large. A pickle would not be smaller.
-            if self._pickle and "Options(" not in text:
-                text += f". Or allow pickles: {self._pickle}"
-            raise EncodingError(text) from None
-
-
-def _renew_lock() -> None:
+def _after_fork() -> None:
     global _opening
     _opening = threading.RLock()
+    for (_, identity), shared in _opened.items():
+        shared.is_outdated = isinstance(identity, SecretFiles)  # so that a server's reload picks up a new secret
 
 
 @atexit.register
@@ -327,8 +332,8 @@ def close_all() -> None:
         timer.join()
         _close_replaced(timer)
     while _opened:
-        _opened.popitem()[1][1].close()
+        _opened.popitem()[1].d.close()
 
 
 if sys.platform != "win32":  # Windows has no fork
-    os.register_at_fork(after_in_child=_renew_lock)
+    os.register_at_fork(after_in_child=_after_fork)

@@ -49,8 +49,9 @@ from replidict import (
     Transaction,
     Versioned,
 )
-from replidict.contrib.opened import argument_of, open_dict
+from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
+from replidict.contrib.settings import argument_of
 from replidict.runtime.paths import expand_home
 from replidict.runtime.systemd import notify
 

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from replidict import TLS, Options, ReplicatedDict, StorageError
-from replidict.runtime.paths import expand_home
+from replidict import TLS, Options, StorageError
+from replidict.contrib.opened import open_dict
+from replidict.contrib.settings import SecretFiles, listed, read_file, settings_of, with_files
 
 SECTION: Final = "replidict"
 
@@ -64,6 +65,10 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         message contains no value, which might be the secret or a token."""
         if isinstance(section, dict):
             section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
+            if isinstance(location := section.get("data_dir"), str) and "path" not in section:
+                settings = settings_of(location, section)
+                settings["data_dir"] = settings.pop("path")
+                section = settings
         try:
             return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings
         except msgspec.ValidationError as error:
@@ -76,24 +81,24 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         """
         member = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
         if patronictl:
-            addresses = _listed(self.connect) or [
-                each for given in (self.address, self.peers, self.join, self.discover) for each in _listed(given)
+            addresses = listed(self.connect) or [
+                each for given in (self.address, self.peers, self.join, self.discover) for each in listed(given)
             ]
-        elif (addresses := _listed(self.connect)) and member:
+        elif (addresses := listed(self.connect)) and member:
             raise ValueError(f"`connect` is for a client, and `{next(iter(member))}` for a member: remove one of them")
         if addresses:
             for address in addresses:
                 if not re.fullmatch(r"\S+:\d{1,5}", address):
                     raise ValueError(f"{address!r} is not an address: write it as host:port")
-            return {"connect": addresses, **self._common(), "token": self._token()}
-        if self._token() is not None:
+            return {"connect": addresses, **self._common()}
+        if self.token is not None or self.token_file is not None:
             raise ValueError("a token is for a client with `connect`: a member needs `secret_file` or `tls`")
         if not (self.data_dir and self.address):
             raise ValueError("give `data_dir` and `address` to run a member, or `connect` to use other machines")
         if not {"peers", "discover", "join"} & member.keys():
             # Otherwise each machine would found a cluster of its own, and have a primary of its own.
             raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
-        member |= {name: _listed(member[name]) for name in ("peers", "discover") if name in member}
+        member |= {name: listed(member[name]) for name in ("peers", "discover") if name in member}
         _check_own_port(self.address, member.get("peers", []))
         return {"path": member.pop("data_dir"), "share": True, **member, **self._common()}
 
@@ -101,38 +106,26 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         """Raise `ValueError` or `SecurityError` if the settings are wrong. Touches neither `data_dir` nor the
         network."""
         arguments = self.arguments()
+        if callable(arguments["token"]):
+            arguments["token"]()
+        if isinstance(arguments["secret"], SecretFiles):
+            arguments["secret"].read()
         if "path" in arguments:
             # The constructor checks all its arguments first, and only then finds that a file is not a directory.
             with tempfile.NamedTemporaryFile() as file, suppress(StorageError):
                 arguments.update(path=file.name, share=False)
-                ReplicatedDict(**arguments).close()
+                open_dict(**arguments).close()
         for path in (self.tls.cert, self.tls.key, self.tls.ca) if self.tls else ():
-            _read(path, "tls")
-
-    def _token(self) -> str | bytes | None:
-        if self.token is not None and self.token_file is not None:
-            raise ValueError("give either `token` or `token_file`, not both")
-        return self.token if self.token_file is None else _read(self.token_file, "token_file")
+            read_file(path, "tls")
 
     def _common(self) -> dict[str, Any]:
         """Return the arguments that both members and clients take."""
-        if self.secret is not None and self.secret_file is not None:
-            raise ValueError("give either `secret` or `secret_file`, not both")
         if unknown := self.options.keys() - {field.name for field in fields(Options)}:
             raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
-        tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=_listed(self.tls.names))
-        secret: object = self.secret
-        if isinstance(self.secret_file, list):
-            secret = [_read(path, "secret_file") for path in self.secret_file]
-        elif self.secret_file is not None:
-            secret = _read(self.secret_file, "secret_file")
+        tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=listed(self.tls.names))
+        credentials = {name: getattr(self, name) for name in ("secret", "secret_file", "token", "token_file")}
         options = msgspec.convert(self.options, Options, strict=False)
-        return {"secret": secret, "tls": tls, "insecure": self.insecure, "options": options}
-
-
-def _listed(value: str | list[str] | None) -> list[str]:
-    """Return a list that may have been written as one string with commas."""
-    return value if isinstance(value, list) else [each.strip() for each in (value or "").split(",") if each.strip()]
+        return {**with_files(credentials), "tls": tls, "insecure": self.insecure, "options": options}
 
 
 def _check_own_port(address: str, peers: list[str]) -> None:
@@ -144,16 +137,6 @@ def _check_own_port(address: str, peers: list[str]) -> None:
             f"`peers` has this machine as {listed}, but `address` is {address}: use the same port in both. If the "
             "machine runs two members, list both in `peers`"
         )
-
-
-def _read(path: str, setting: str) -> str | bytes:
-    """Read a file as the command reads `--secret-file`: as text if it is UTF-8, and without surrounding whitespace."""
-    try:
-        return expand_home(path).read_text("utf-8").strip()
-    except UnicodeDecodeError:
-        return expand_home(path).read_bytes().strip()
-    except OSError as error:
-        raise ValueError(f"`{setting}`: can't read {path}: {error.strerror}") from None
 
 
 def pop_environment() -> dict[str, Any]:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import functools
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -42,7 +43,8 @@ from replidict import (
     Transaction,
 )
 from replidict.contrib.keys import digest
-from replidict.contrib.opened import argument_of, must_reconnect, open_dict
+from replidict.contrib.opened import must_reconnect, open_dict
+from replidict.contrib.settings import argument_of, parse_url
 
 GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
 """`GROUPS` and `MEMBERS` are prefixes of keys in the dict. `LOCKS` and `LEADERS` are prefixes of the names of locks."""
@@ -100,12 +102,12 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
         arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
-        if isinstance(copy := options.get("copy"), list | tuple) and len(copy) != 1:  # `collapse` keeps one prefix
-            arguments["copy"] = copy
+        for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
+            if isinstance(given := options.get(name), list | tuple) and len(given) != 1:
+                arguments[name] = given
         arguments.setdefault("copy", [GROUPS, MEMBERS])
         self._ttl = float(arguments.pop("timeout", TTL))
-        host = parsed_url.netloc.rpartition("@")[2]  # an error shows it, so leave out any credentials
-        self._host, self._path, self._arguments = host, parsed_url.path, arguments
+        self._url, self._arguments = parsed_url, arguments  # tooz has merged the URL's query into the options
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
         """Keeps the held locks alive, because a lock is released when it is garbage-collected."""
@@ -121,11 +123,12 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     @override
     def _start(self) -> None:
-        if self._host:
-            raise coordination.ToozConnectionError(
-                f"replidict://{self._host}: give a directory of this machine, replidict:///DIRECTORY, or the nodes to "
-                "connect to, replidict://?connect=HOST:PORT,HOST:PORT"
-            )
+        try:
+            path = parse_url(self._url.geturl())["path"] or ""
+        except ValueError as error:
+            raise coordination.ToozConnectionError(str(error)) from None
+        # Releases up to 0.5.0 did not decode a percent sign in this path.
+        self._path = self._url.path if os.path.isdir(self._url.path) else path
         self._open()
 
     def _open(self) -> None:
@@ -352,8 +355,8 @@ class ReplidictLock(locking.Lock):
             timeout = blocking
         # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
         seconds = -1 if timeout is None or timeout == -1 or timeout > threading.TIMEOUT_MAX else max(timeout, 0)
-        lock = self._dict().lock(self._in_cluster, ttl=self._ttl, shared=shared)
         with _translated():
+            lock = self._dict().lock(self._in_cluster, ttl=self._ttl, shared=shared)
             if not (lock.acquire(True, seconds) if blocking else lock.acquire(False)):
                 return False
         self._acquired.add(lock)

@@ -19,6 +19,7 @@ from replidict.copy.dict_copy import OF_PARENT, DictCopy
 from replidict.copy.loop import LONGEST_PAUSE
 from replidict.errors import RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
+from replidict.machine.access.rights import redacted
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.size.total import size_of
@@ -254,7 +255,8 @@ class RaftNode(DictCopy, EngineListener):
     def log_refusal(self, name: str, why: str) -> None:
         """Log that the token with this name was refused something, unless that happens too often. Only the node's
         thread may call this."""
-        self._refusals.log(f"the token {name!r}", self.engine.clock(), f"refused: {printable(why)}", most=REFUSAL_LINES)
+        text = f"refused: {printable(redacted(why))}"
+        self._refusals.log(f"the token {name!r}", self.engine.clock(), text, most=REFUSAL_LINES)
 
     # -- steps --------------------------------------------------------------------------------------------------------
 

@@ -139,7 +139,10 @@ def network_of(
 
 
 def warn_of_address(path: object, address: str | None) -> None:
-    """Warn a caller who seems to have passed the node's address as the directory."""
+    """Warn a caller who seems to have passed the node's address, or a URL, as the directory."""
+    if isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
+        text = "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
+        warnings.warn(text, UserWarning, stacklevel=3)
     if address is None and isinstance(path, str) and re.fullmatch(r"[^/\\]+:\d{2,5}", path) and not Path(path).exists():
         text = f"{path} is taken for a directory, of a dict on this machine alone: for a cluster, give address= as well"
         warnings.warn(text, UserWarning, stacklevel=3)

@@ -39,6 +39,7 @@ from typing import Any
 import msgspec
 
 from replidict.errors import EncodingError, brief
+from replidict.machine.access.rights import redacted
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
@@ -241,7 +242,7 @@ class Scrubber:
                     item.revision == revision and item.value == value and item.key == key
                 )
             if not right:
-                self._differs(f"state row {position}, of the key {brief(key)},")
+                self._differs(f"state row {position}, of the key {redacted(brief(key))},")
         return self._counted(rows, all_read, applied.rows, "keys") or self._after >= self._bound
 
     def _counted(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:

@@ -357,7 +357,7 @@ def test_the_banner_opens_nothing_and_shows_no_secret(beats, tmp_path):
 @pytest.mark.parametrize(
     "setting",
     [
-        *(None, "beat", {}, {"path": "p", "ttl": "10"}, {"path": "p", "ttl": 0}, {"path": "p", "prefix": 1}),
+        *(None, "beat", {}, {"path": "p", "ttl": "ten"}, {"path": "p", "ttl": 0}, {"path": "p", "prefix": 1}),
         {"path": "p", "adress": "localhost:1"},
         {"path": "p", "connect": "localhost:1"},
         {"path": "p", "address": "localhost:1"},

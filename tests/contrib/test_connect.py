@@ -65,7 +65,7 @@ def test_caches_and_limits_share_one_connection(d):
     assert (for_django.get("key"), cache.get("key"), storage.incr("key", 60)) == (1, 2, 1)
     assert asyncio.run(main()) == ({"a": 1}, 2)
     assert prefixes(d) >= {"django.cache", "cachelib", "key_value", "limits"}
-    assert for_django._dict is cache._open() is store._open() is storage._open()
+    assert for_django._dict is cache._opener() is store._opener() is storage._opener()
     assert len(d.members()) == 1
 
 

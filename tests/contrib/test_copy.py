@@ -50,15 +50,15 @@ def of_celery(**arguments):
 
 def of_tooz(**arguments):
     coordinator = coordination.get_coordinator("replidict://", b"me", **arguments)
-    coordinator._open()
+    coordinator._start()
     return coordinator._dict
 
 
 CACHES = {
     "django.cache/": lambda **arguments: django.ReplidictCache("", {"OPTIONS": arguments})._dict,
-    "cachelib/": lambda **arguments: ReplidictCache(**arguments)._open(),
-    "key_value/": lambda **arguments: ReplidictStore(**arguments)._open(),
-    "limits/": lambda **arguments: ReplidictStorage(**arguments)._open(),
+    "cachelib/": lambda **arguments: ReplidictCache(**arguments)._opener(),
+    "key_value/": lambda **arguments: ReplidictStore(**arguments)._opener(),
+    "limits/": lambda **arguments: ReplidictStorage(**arguments)._opener(),
 }
 OTHERS = {
     ("apscheduler/",): lambda **arguments: ReplidictJobStore(**arguments)._d,
@@ -104,12 +104,12 @@ def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch)
     monkeypatch.setattr(opened, "GRACE", 0)
     sessions, pages = ReplidictCache(connect=address), ReplidictCache(connect=address, prefix="p/", linearizable=False)
     sessions.set("session", 1)
-    first = sessions._open()
+    first = sessions._opener()
     pages.set("page", 2)
-    assert pages._open() is first
+    assert pages._opener() is first
     late = ReplidictCache(connect=address, prefix="late/", linearizable=False)
     late.set("page", 3)
-    assert sessions._open() is late._open() is not first and sessions.get("session") == 1
+    assert sessions._opener() is late._opener() is not first and sessions.get("session") == 1
     wait_until(lambda: first.status().role == "stopped" and not opened._replaced, "the first dict is closed and freed")
     node.close()
     assert (pages.get("page"), late.get("page")) == (2, 3)
@@ -120,7 +120,7 @@ def test_a_cache_for_each_customer_does_not_open_a_connection_for_each(node, add
     for customer in range(10):
         cache = ReplidictCache(connect=address, prefix=f"{customer}/", linearizable=False)
         cache.set("page", customer)
-        dicts.append(cache._open())
+        dicts.append(cache._opener())
     assert len({*map(id, dicts)}) == 1 + opened.REPLACEMENTS and cache.get("page") == 9
 
 

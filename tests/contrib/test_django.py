@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -110,6 +112,64 @@ def test_what_expires_first_makes_room(tmp_path: Path) -> None:
     assert [key for key in "abcdef" if cache.has_key(key)] == list("abcdef")
     assert cache.add("g", 1)
     assert [key for key in "abcdefg" if cache.has_key(key)] == list("abcfg")
+
+
+@pytest.fixture
+def aliases(tmp_path, monkeypatch):
+    """Returns a cache with `MAX_ENTRIES` and one without, as if both were in the settings."""
+
+    def make(limited, unlimited, query=""):
+        url = f"replidict://{tmp_path}?share=false"
+        both = [ReplidictCache(f"{url}&MAX_ENTRIES=3{query}", limited), ReplidictCache(url, unlimited)]
+        monkeypatch.setattr("replidict.contrib.django.settings", SimpleNamespace(configured=True))
+        monkeypatch.setattr("replidict.contrib.django.caches", SimpleNamespace(all=lambda: both))
+        return both
+
+    return make
+
+
+HASHED = {"KEY_FUNCTION": lambda *parts: sha256(repr(parts).encode()).hexdigest()}
+SESSION = "django.contrib.sessions.cache"
+
+
+@pytest.mark.parametrize(
+    ("settings", "own", "other"),
+    [
+        (({"KEY_PREFIX": "pages"}, {"KEY_PREFIX": "users"}), "page", "user"),
+        (({"KEY_PREFIX": "site"}, {"KEY_PREFIX": "site:users"}), "page", "user"),
+        (({}, {"VERSION": 2}), "page", SESSION),
+        (({"KEY_PREFIX": "sessions"}, {}), SESSION, "user"),
+        ((HASHED, HASHED, "&prefix=pages/"), "page", SESSION),
+    ],
+)
+def test_max_entries_limits_only_its_own_alias(aliases, settings, own, other):
+    """The entries of another alias are neither counted nor evicted, although they expire first."""
+    limited, unlimited = aliases(*settings)
+    unlimited.set_many(kept := {f"{other}{number}": number for number in range(5)}, 100)
+    for key in (keys := [f"{own}{number}" for number in range(6)]):
+        limited.set(key, 1, 600)
+    assert unlimited.get_many(kept) == kept and list(limited.get_many(keys)) == keys[-3:]
+
+
+def test_max_entries_spares_what_it_cannot_tell_apart(aliases):
+    """If a key function hides which alias an entry belongs to, a warning names the remedy."""
+    limited, unlimited = aliases(HASHED, HASHED)
+    unlimited.set_many(kept := dict.fromkeys("abcde", 1))
+    with pytest.warns(UserWarning, match='"prefix"'):
+        limited.set("page", 1)
+    assert unlimited.get_many(kept) == kept
+
+
+def test_a_prefix_bounds_clear(aliases):
+    """A prefix that overlaps the default ones is refused."""
+    for cleared, other in (both := aliases({}, {}, "&prefix=pages/")), both[::-1]:
+        cleared.set("key", 1)
+        other.set("key", 2)
+        cleared.clear()
+        assert (cleared.get("key"), other.get("key")) == (None, 2)
+    for prefix in ("django", "django.cache/pages/"):
+        with pytest.raises(ImproperlyConfigured, match="overlaps"):
+            aliases({}, {}, f"&prefix={prefix}")
 
 
 def test_open_needs_no_majority(tmp_path):

@@ -1,11 +1,11 @@
-"""What the caches do when the dict is full."""
+"""What the caches do when the dict is full, or a value is too large."""
 
 import math
 from dataclasses import replace
 
 import pytest
 
-from replidict import DictFull, ReplicatedDict
+from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.contrib import entries
 from replidict.contrib.cachelib import ReplidictCache
 from tests.support.adapters import django_cache
@@ -61,3 +61,18 @@ def test_an_entry_without_room_for_its_deadline_is_added(small):
     cache = ReplidictCache(small)
     leave_room(small, 1000)
     assert (cache.add("a", 1, 600), cache.get("a"), len(small)) == (True, 1, 2)
+
+
+@pytest.mark.parametrize(
+    ("make", "session", "result"),
+    [(django_cache, "django.contrib.sessions.cacheid", ["b"]), (ReplidictCache, "session:id", ["a", "c"])],
+)
+def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, result):
+    """The outdated value is removed, and the call's other values are stored. Only a session raises the error."""
+    cache, huge = make(small), bytes(QUICK.max_value_bytes + 1)
+    cache.set_many({"b": "outdated", session: "kept"})
+    assert cache.set_many({"a": 1, "b": huge, "c": 3}) == result and not cache.add("b", huge)
+    with pytest.raises(EncodingError, match=r"^a value .*max_value_bytes"):
+        cache.set(session, huge)
+    assert [*map(cache.get, ["a", "b", "c", session])] == [1, None, 3, "kept"]
+    assert caplog.text.count("the cache can't store new entries: a value of") == 1

@@ -12,6 +12,7 @@ from typing import Any
 import limits.aio.strategies
 import limits.strategies
 import pytest
+import slowapi
 from flask import Flask
 from flask.testing import FlaskClient
 from flask_limiter import Limiter
@@ -169,3 +170,10 @@ def test_a_uri_without_a_directory(uri: str | None) -> None:
     """A storage that isn't given a directory on this machine raises an error that says what to give."""
     with pytest.raises(ConfigurationError, match="replidict:///DIRECTORY"):
         ReplidictStorage(uri)
+
+
+def test_the_limiters_take_the_url(tmp_path: Path) -> None:
+    """Flask-Limiter and SlowAPI count in the same dict if they have the same URL."""
+    url = f"replidict://{tmp_path}?share=false&timeout=60"
+    both = Limiter(str, app=Flask(__name__), storage_uri=url), slowapi.Limiter(str, storage_uri=url)
+    assert [each.limiter.hit(RateLimitItemPerYear(1), "ann") for each in both] == [True, False]

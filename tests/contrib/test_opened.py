@@ -79,7 +79,7 @@ def test_different_arguments(tmp_path: Path) -> None:
     """Opening a directory again with different arguments raises an error that names them."""
     assert ReplidictCache(path=tmp_path, options=QUICK).set("k", 1)
     assert ReplidictCache(path=tmp_path, options=QUICK, timeout=10, share=True).get("k") == 1
-    with pytest.raises(ValueError, match="different arguments: give the same timeout, secret everywhere"):
+    with pytest.raises(ValueError, match="different arguments: give the same secret everywhere"):
         ReplidictCache(path=tmp_path, options=QUICK, timeout=5, secret="not to be shown").get("k")
 
 
@@ -88,7 +88,7 @@ def test_errors_show_no_key(tmp_path: Path) -> None:
     They suggest pickle only where it helps."""
     cache = ReplidictCache(path=tmp_path, codec=Unreadable(), options=Options(max_value_bytes=100), prefix="s/")
     with pytest.raises(EncodingError, match=r"^a value .* elsewhere$") as too_large:
-        cache.set("id", "x" * 100)
+        cache.set("session:id", "x" * 100)
     cache.set("id", "x")
     with pytest.raises(DecodingError, match=r"machine: no such key of the vault$") as unreadable:
         cache.get("id")

@@ -20,7 +20,7 @@ import pytest
 import yaml
 from patroni.exceptions import DCSError, PatroniFatalException
 
-from replidict import NotCommitted, Options, OutcomeUnknown, ReplicatedDict
+from replidict import NotCommitted, Options, OutcomeUnknown, ReplicatedDict, SecurityError
 from replidict.contrib.patroni_config import Section, pop_environment
 from replidict.contrib.patroni_launchers import TESTED
 from replidict.testing import Cluster, fail_next
@@ -358,15 +358,15 @@ def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certi
         (MEMBER | {"secret": "short"}, "secret"),
         (MEMBER | {"secret": 123456789}, r"Expected `str \| array \| null`, got `int` - at `\$.secret`"),
         (MEMBER | {"secret": SECRET, "secret_file": "file"}, "not both"),
-        (MEMBER | {"secret_file": "missing"}, "can't read missing"),
+        (MEMBER | {"secret_file": "missing"}, "can't read .*missing"),
         (MEMBER | {"options": {"hartbeat": 1}}, "no setting hartbeat"),
         (MEMBER | {"options": {"heartbeat": -1}}, "heartbeat"),
         ({"connect": ["localhost"]}, "host:port"),
-        ({"connect": "127.0.0.1:7000", "tls": {"cert": "missing", "key": "k", "ca": "c"}}, "can't read missing"),
+        ({"connect": "127.0.0.1:7000", "tls": {"cert": "missing", "key": "k", "ca": "c"}}, "can't read .*missing"),
     ],
 )
 def test_wrong_settings_are_explained(section, message):
-    with pytest.raises(ValueError, match=message):
+    with pytest.raises((ValueError, SecurityError), match=message):
         Section.parse(section).check()
 
 
@@ -382,6 +382,7 @@ def test_every_setting_has_an_environment_variable(monkeypatch):
     tls = arguments.pop("tls")
     assert (tls.cert, tls.key, tls.ca, list(tls.names)) == ("/c", "/k", "/ca", ["x", "y"])
     assert arguments == {
+        "token": None,
         "path": "data", "share": True, "address": "a:1", "discover": ["a:1", "b:1"], "voter_count": 3,
         "secret": "12345678", "insecure": False, "options": Options(election_timeout=2),
     }  # fmt: skip

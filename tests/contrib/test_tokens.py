@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import traceback
 from contextlib import closing
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler
 from replidict.contrib.key_value import ReplidictStore
-from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni import ReplidictDCS
 from replidict.contrib.patroni_config import Section
@@ -42,44 +43,50 @@ def node(tmp_path):
         close_all()
 
 
-def use_django(**arguments):
+def url_with(node, folder, token):
+    """Write a token to its file, and return the URL that names the file."""
+    (folder / "token").write_text(token + "\n")
+    return f"replidict://?connect={node.status().address}&token_file={folder}/token"
+
+
+def use_django(url):
     for options in ({}, {"pickle": True, "linearizable": False, "MAX_ENTRIES": 2}):
-        cache = django.ReplidictCache("", {"OPTIONS": arguments | options})
+        cache = django.ReplidictCache(url, {"OPTIONS": options})
         cache.validate_key = lambda key: None
         for key in KEYS:
             assert cache.add(key, 1, 600) and cache.touch(key, 700) and cache.incr(key) == cache.get(key) == 2
         cache.clear()
 
 
-def use_cachelib(**arguments):
+def use_cachelib(url):
     for linearizable in (True, False):
-        cache = ReplidictCache(**arguments, linearizable=linearizable)
+        cache = ReplidictCache(url, linearizable=linearizable)
         for key in KEYS:
             assert cache.set(key, 1, 600) and cache.inc(key) == cache.get(key) == 2
         assert cache.clear()
 
 
-def use_limits(connect, token):
-    storage, limit = ReplidictStorage(f"replidict://?connect={connect}&token={token}"), parse("1/day")
-    assert storage.check() and token not in f"{storage!r} {storage._opener._source!r}"
+def use_limits(url):
+    storage, limit = ReplidictStorage(url), parse("1/day")
+    assert storage.check() and "rdt_" not in f"{storage!r} {storage._opener._source!r}"
     for strategy in STRATEGIES.values():
         assert all(strategy(storage).hit(limit, strategy.__name__, key) for key in KEYS)
     assert storage.reset()
 
 
-def use_key_value(**arguments):
+def use_key_value(url):
     async def main(store):
         for key in KEYS:
             await store.put(key, {"a": 1}, ttl=600)
             assert await store.get(key) == {"a": 1}
         assert len(await store.keys()) == len(KEYS) and await store.collections() and await store.destroy()
 
-    asyncio.run(main(ReplidictStore(**arguments)))
+    asyncio.run(main(ReplidictStore(url)))
 
 
-def use_apscheduler(**arguments):
+def use_apscheduler(url):
     scheduler = BackgroundScheduler(timezone="UTC")
-    scheduler.add_jobstore(ReplidictJobStore(**arguments, leader="apscheduler/leader"))
+    scheduler.add_jobstore(ReplidictJobStore(url, leader="apscheduler/leader"))
     scheduler.start()
     try:
         scheduler.add_job("os:getpid", misfire_grace_time=None)
@@ -89,17 +96,17 @@ def use_apscheduler(**arguments):
         scheduler.shutdown()
 
 
-def use_celery(**arguments):
+def use_celery(url):
     app = Celery("NAME", broker="memory://", set_as_current=False)
-    app.conf.update(beat_replidict=arguments, beat_schedule={"often": {"task": "task", "schedule": 0.01}})
+    app.conf.update(beat_replidict=url, beat_schedule={"often": {"task": "task", "schedule": 0.01}})
     beat = Scheduler(app)
     wait_until(lambda: beat.tick() >= 0 and beat.schedule["often"].total_run_count > 0, "the task was sent")
-    assert arguments["token"] not in beat.info + app.bugreport()
+    assert "rdt_" not in beat.info + app.bugreport()
     beat.close()
 
 
-def use_tooz(connect, token):
-    coordinator = coordination.get_coordinator(f"replidict://?connect={connect}&token={token}", b"me")
+def use_tooz(url):
+    coordinator = coordination.get_coordinator(url, b"me")
     coordinator.start()
     try:
         coordinator.join_group_create(b"group")
@@ -111,9 +118,9 @@ def use_tooz(connect, token):
         coordinator.stop()
 
 
-def use_patroni(**arguments):
+def use_patroni(url):
     general = {"scope": "SCOPE", "name": "a", "ttl": 600, "loop_wait": 60, "retry_timeout": 60}
-    with closing(ReplidictDCS(general | arguments, get_mpp({}))) as dcs:
+    with closing(ReplidictDCS(general | {"data_dir": url}, get_mpp({}))) as dcs:
         assert dcs.initialize() and dcs.touch_member({"role": "primary"}) and dcs.attempt_to_acquire_leader()
         assert dcs.get_cluster().leader.name == "a" and dcs.watch(None, 60) and dcs.delete_cluster()
 
@@ -131,13 +138,13 @@ ADAPTERS = {
 
 
 @pytest.mark.parametrize("name", ADAPTERS)
-def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, caplog):
-    """Nothing is refused to it, even with keys of any length."""
+def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, caplog, tmp_path):
+    """Each adapter takes the URL. Nothing is refused to it, even with keys of any length."""
     section = PAGE.read_text().partition("## Give an adapter a token")[2].partition("\n## ")[0]
     rows = dict(re.findall(r"^\| (.+?) \| (`.*) \|$", section, re.MULTILINE))
     assert rows.keys() == ADAPTERS.keys()
     token = node.create_token("adapter", write=re.findall(r"`([\w./]+/)`", rows[name]))
-    ADAPTERS[name](connect=node.status().address, token=token)
+    ADAPTERS[name](url_with(node, tmp_path, token))
     assert "may not" not in caplog.text and token not in caplog.text
 
 
@@ -146,7 +153,8 @@ def test_adapters_with_different_tokens_share_nothing(node):
     address = node.status().address
     tokens = {name: node.create_token(name, write=[f"{name}/", f"replidict.expires/{name}/"]) for name in "ab"}
     a, b, wrong = (ReplidictCache(connect=address, token=tokens[x], prefix=f"{y}/") for x, y in ("aa", "bb", "ba"))
-    assert a.set("key", 1) and b.set("key", 2) and a._open() is not b._open() is wrong._open()
+    assert a.set("key", 1) and b.set("key", 2) and a._opener() is not b._opener() is wrong._opener()
+    assert tokens["a"] not in repr(a._opener._source)
     with pytest.raises(AccessDenied, match="'b' may not read"):
         wrong.get("key")
     node.revoke_token("a")
@@ -165,3 +173,73 @@ def test_a_token_in_the_wrong_place(tmp_path):
         Section(data_dir="data", address="a:1", peers=[], token="rdt_secret").arguments()
     with pytest.raises(tooz.ToozError, match=r"^replidict://host:7000: give"):
         coordination.get_coordinator("replidict://rdt_secret@host:7000", b"me").start()
+
+
+def test_clear_needs_the_right_to_do_it(node, tmp_path):
+    """A token that can't see the entries gets an error. One for a single alias still clears that alias."""
+    own = "django.cache/mine:"
+    node.update({own + "1:key": 1, "django.cache/other:1:key": 1})
+    token = node.create_token("app", read=["django.cache/other:"], write=[own, "replidict.expires/" + own])
+    url = url_with(node, tmp_path, token)
+    mine = django.ReplidictCache(url, {"KEY_PREFIX": "mine"})
+    for clear in (
+        django.ReplidictCache(url, {}).clear,
+        ReplidictCache(url).clear,
+        ReplidictStorage(url).reset,
+        ReplidictJobStore(mine._dict).remove_all_jobs,
+        lambda: asyncio.run(AsyncReplidictStorage(url).reset()),
+        lambda: asyncio.run(ReplidictStore(url).destroy()),
+    ):
+        with pytest.raises(AccessDenied, match="may not write all keys that begin with"):
+            clear()
+    mine.clear()
+    assert list(node) == ["django.cache/other:1:key"]
+
+
+def test_no_session_id_is_shown(node, tmp_path, caplog):
+    """Neither an error, nor its causes, nor the node's log has a part of the id. The error names the prefixes."""
+    session, url = "qz" * 16, url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
+    for_django, cache, store = django.ReplidictCache(url, {}), ReplidictCache(url), ReplidictStore(url)
+    allowed, shown = ReplidictCache(url, prefix="a/"), []
+    for call in (
+        for_django.get, for_django.touch, for_django.incr, for_django.delete, cache.get, cache.has, cache.inc,
+        lambda key: for_django.add(key, 1),
+        lambda key: for_django.delete_many([key]),
+        lambda key: cache.set(key, 1),
+        lambda key: asyncio.run(store.put(key, {})),
+        lambda key: asyncio.run(store.get(key)),
+        lambda key: ReplidictStorage(url).acquire_entry(key, 1, 60),
+        lambda key: allowed.set(key, "text") and allowed.inc(key),
+    ):  # fmt: skip
+        with pytest.raises((AccessDenied, TypeError), match=r"needs write access to \S+/ and|not a number") as caught:
+            call(session)
+        shown += traceback.format_exception(caught.value)
+    wait_until(lambda: "refused: the token 'app' may not" in caplog.text, "the node has logged it")
+    assert session[:6] not in "".join(shown) + caplog.text
+
+
+def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
+    """No call of a cache, a store or a rate limit fails or counts twice. Beat also waits for a file that is late."""
+    url = url_with(node, tmp_path, node.create_token("0", write=""))
+    by_function = {"connect": node.status().address, "token": lambda: (tmp_path / "token").read_text()}
+    cache, storage = ReplidictCache(**by_function), AsyncReplidictStorage(url, timeout=60)
+    beat = Scheduler(Celery(broker="memory://", set_as_current=False, changes={"beat_replidict": url + "&ttl=1"}))
+    for number in range(1, 4):
+        assert cache.inc("n") == asyncio.run(storage.incr("n", 600)) == number
+        url_with(node, tmp_path, node.create_token(str(number), write=""))
+        node.revoke_token(str(number - 1))
+    wait_until(lambda: beat.tick() >= 0 and beat._was_connected, "beat has connected")
+    node.revoke_token("3")
+    wait_until(lambda: beat.tick() >= 0 and not node.scan("celery/default/sender"), "beat is locked out")
+    url_with(node, tmp_path, node.create_token("4", write=""))
+    wait_until(lambda: beat.tick() >= 0 and node.scan("celery/default/sender"), "beat is the sender again")
+
+
+def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):
+    """The token ends after the call has chosen its connection."""
+    cache = django.ReplidictCache(url_with(node, tmp_path, node.create_token("old", write="")), {})
+    cache.set("key", 1)
+    url_with(node, tmp_path, node.create_token("new", write=""))
+    cache.validate_key = lambda key: node.revoke_token("old")
+    cache.delete_many(iter(["key"]))
+    assert not node

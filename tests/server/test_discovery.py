@@ -18,8 +18,8 @@ import pytest
 
 import replidict.aio
 from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError
-from replidict.contrib.opened import argument_of
 from replidict.contrib.prometheus import Collector
+from replidict.contrib.settings import argument_of
 from replidict.server import discover_source, discovery
 from replidict.transport import sockets
 from replidict.version import LEVEL, OLDEST

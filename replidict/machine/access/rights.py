@@ -103,6 +103,24 @@ def _described(touch: Touch) -> str:
     return f"{verb} the key {brief(name)}"
 
 
+SECRET_MIN, PREFIX_MAX = 16, 20
+"""For `redacted`: the shortest text that may be a session id, and the longest prefix that is shown, in characters."""
+
+_NAMED = re.compile(r"""(token |with |stream )?(?<!\w)b?(['"])((?:\\.|(?!\2)[^\\])*)\2""")
+
+
+def redacted(message: str) -> str:
+    """Cut each quoted key in a message after its first slash, if the rest is long enough to be a secret such as a
+    session id. The names of tokens, prefixes and queues are kept."""
+
+    def cut(found: re.Match[str]) -> str:
+        is_no_key, quote, key = found.groups()
+        shown = key[: key.find("/", 1, PREFIX_MAX) + 1]
+        return found[0] if is_no_key or len(key) - len(shown) < SECRET_MIN else f"{quote}{shown}...{quote}"
+
+    return _NAMED.sub(cut, message)
+
+
 def lock_of(key: Hashable) -> str:
     """Return the name of the lock that `transact` takes for a key. Long keys are cut, so two may share a lock."""
     return f"{TRANSACT_LOCK} {key[:LOCK_KEY_MAX]!r}" if isinstance(key, str) else f"{TRANSACT_LOCK} {brief(key)}"

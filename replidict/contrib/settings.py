@@ -1,0 +1,174 @@
+"""Reads the settings of an adapter: the URL that all adapters accept, and the files with a token or a secret.
+
+    replidict:///var/lib/shop?address=10.0.0.1:7000&peers=10.0.0.2:7000,10.0.0.3:7000&secret_file=/run/secrets/shop
+    replidict://?connect=db-a:7000,db-b:7000&token_file=/run/secrets/token
+
+A URL may contain a secret, so no error repeats it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from replidict import SecurityError
+from replidict.runtime.paths import expand_home
+from replidict.token_keys import is_token
+
+Location: TypeAlias = str | os.PathLike[str]
+"""A directory or a URL."""
+
+CHOICES = (
+    "give one of these: a directory of this machine, replidict:///DIRECTORY; or the nodes to connect to, "
+    "replidict://?connect=HOST:PORT,HOST:PORT"
+)
+
+_URL = re.compile(r"\s*(async\+)?replidict:", re.IGNORECASE)
+_SERVER = re.compile(r"[^/\\]{2,}://.*|[^/\\]+:\d{4,5}", re.DOTALL)
+
+_BOOLEANS = {"true": True, "false": False}
+_FLAGS = {"voter", "insecure", "share", "linearizable", "pickle"}
+_NUMBERS: dict[str, type] = {
+    "timeout": float, "ttl": float, "leader_priority": int, "voter_count": int, "default_timeout": int,
+    "MAX_ENTRIES": int, "CULL_FREQUENCY": int,
+}  # fmt: skip
+
+
+def is_url(location: object) -> bool:
+    """Whether this is a URL of replidict."""
+    return isinstance(location, str) and _URL.match(location) is not None
+
+
+def parse_url(url: str) -> dict[str, Any]:
+    """Return the settings in a URL. `path` is its directory, or None. Raises `ValueError` if the URL is invalid."""
+    parts = urlsplit(url.strip())
+    if parts.netloc:
+        host = re.split("[&=]", parts.netloc.rpartition("@")[2])[0]  # without any credentials
+        raise ValueError(f"replidict://{host}: {CHOICES}")
+    settings = {
+        name: texts if name == "secret_file" else argument_of(name, texts[-1])
+        for name, texts in parse_qs(parts.query, keep_blank_values=True).items()
+        if texts[-1] or name == "peers"
+    }
+    return settings | {"path": unquote(parts.path) or None}
+
+
+def settings_of(location: Location | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an adapter's arguments, with `path` for its directory. The settings in a URL override the arguments.
+
+    Raises `ValueError` for an invalid URL, and for the URL or address of a server. That must not become the name of a
+    folder, because each machine would then silently have a dict of its own.
+    """
+    text = "" if location is None else os.fsdecode(location)
+    if is_url(text):
+        settings = {**arguments, **parse_url(text)}
+        if settings["path"] is None and settings.get("connect") is None:
+            raise ValueError(f"the URL doesn't say where the dict is: {CHOICES}")
+        return settings
+    if _SERVER.fullmatch(text) and not os.path.isdir(text):
+        raise ValueError(f"the location is neither a directory nor a URL of replidict: {CHOICES}")
+    return {**arguments, "path": location}
+
+
+def dict_and_settings(d: Any, path: Location | None, **arguments: Any) -> tuple[Any, dict[str, Any]]:
+    """Like `settings_of`, for an adapter whose first argument is an open dict or a URL. Also returns that dict."""
+    if is_url(d) and path is None:
+        d, path = None, d
+    return d, settings_of(path, arguments)
+
+
+def argument_of(name: str, value: Any) -> Any:
+    """Convert a setting that was given as text, or raise `ValueError`. Other values are returned unchanged."""
+    if not isinstance(value, str):
+        return value
+    if name == "peers":
+        return listed(value)
+    if name == "copy":
+        return _BOOLEANS.get(value.lower(), listed(value) or value)
+    if name in _FLAGS:
+        if value.lower() not in _BOOLEANS:
+            raise ValueError(f"{name}={value!r}: must be True or False")
+        return _BOOLEANS[value.lower()]
+    try:
+        return _NUMBERS.get(name, str)(value)
+    except ValueError:
+        raise ValueError(f"{name}={value!r}: must be a {'whole ' * (_NUMBERS[name] is int)}number") from None
+
+
+def listed(value: str | Iterable[str] | None) -> list[str]:
+    """Return a list that may have been written as one string with commas."""
+    return [each.strip() for each in value.split(",") if each.strip()] if isinstance(value, str) else [*(value or ())]
+
+
+def linearizable_of(value: object) -> bool:
+    """Check an adapter's argument `linearizable`, and return it. Raises `TypeError` if it is not a bool."""
+    if not isinstance(value, bool):
+        raise TypeError(f"linearizable={value!r}: must be True or False")
+    return value
+
+
+# -- files with credentials -------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class TokenFile:
+    """A function for `token=` that reads a file. Those for the same file are equal."""
+
+    path: str
+
+    def __call__(self) -> str:
+        """Return the token, or raise `SecurityError`."""
+        text = str(read_file(self.path, "token_file")).removeprefix("\ufeff")
+        if not is_token(text):
+            raise SecurityError(f"`token_file`: {self.path} must contain one token from `replidict token create`")
+        return text
+
+
+@dataclass(frozen=True)
+class SecretFiles:
+    """The files with a cluster's secrets, the current one first. They are read each time that the dict is opened."""
+
+    paths: tuple[str, ...]
+
+    def read(self) -> list[str | bytes]:
+        """Return the secrets, or raise `SecurityError`."""
+        return [read_file(path, "secret_file") for path in self.paths]
+
+
+def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Turn `token_file` into a `TokenFile` as `token`, and `secret_file` into `SecretFiles` as `secret`. Reads no
+    file."""
+    found = dict(arguments)
+    for name in ("token", "secret"):
+        if found.get(name) is not None and found.get(f"{name}_file") is not None:
+            raise ValueError(f"give either `{name}` or `{name}_file`, not both")
+    if (file := found.pop("token_file", None)) is not None:
+        found["token"] = TokenFile(_absolute(file))
+    if (files := found.pop("secret_file", None)) is not None:
+        found["secret"] = SecretFiles(tuple(map(_absolute, files if isinstance(files, list | tuple) else [files])))
+    return found
+
+
+def _absolute(file: str | os.PathLike[str]) -> str:
+    """Return the absolute path of a file. Links are kept, because Kubernetes replaces a secret by changing one."""
+    if is_token(os.fspath(file)):
+        raise ValueError("`token_file` and `secret_file` take the name of a file, not the token itself")
+    return str(expand_home(file).absolute())
+
+
+def read_file(path: str, setting: str) -> str | bytes:
+    """Read a file as the command reads `--secret-file`: as text if it is UTF-8, and without surrounding whitespace."""
+    content: str | bytes
+    try:
+        content = expand_home(path).read_text("utf-8").strip()
+    except UnicodeDecodeError:
+        content = expand_home(path).read_bytes().strip()
+    except OSError as error:
+        raise SecurityError(f"`{setting}`: can't read {path}: {error.strerror}") from None
+    if not content:
+        raise SecurityError(f"`{setting}`: {path} is empty")
+    return content

@@ -1,0 +1,95 @@
+"""The URL that all adapters accept, and the files with credentials. `test_tokens.py` connects each adapter by URL."""
+
+import traceback
+
+import pytest
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured as WrongBeat
+from django.core.exceptions import ImproperlyConfigured
+
+from replidict import ReplicatedDict, SecurityError
+from replidict.contrib import django
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.celery import Scheduler
+from replidict.contrib.key_value import ReplidictStore
+from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.opened import close_all
+from replidict.contrib.patroni_config import Section
+from replidict.contrib.settings import parse_url
+from replidict.token_keys import new_token
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.clusters import QUICK, cluster, free_addresses
+from tests.support.wire import SECRET
+
+HIDDEN = new_token()
+
+MAKERS = [
+    lambda url: django.ReplidictCache(url, {}),
+    lambda url: ReplidictCache(path=url),
+    lambda url: ReplidictStore(path=url),
+    lambda url: ReplidictJobStore(path=url),
+    lambda url: Scheduler(Celery(set_as_current=False, changes={"beat_replidict": {"path": url}})),
+    lambda url: Section.parse({"data_dir": url}).arguments(),
+]
+
+
+def test_a_url_is_converted():
+    """The path is decoded, and each setting gets its type."""
+    found = parse_url("replidict:///a%20b?peers=&zone=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
+    expected = {"peers": [], "pickle": False, "timeout": 1.5, "copy": ["a/", "b/"], "secret_file": ["x", "y"]}
+    assert found == {"path": "/a b", **expected}
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("redis://:HIDDEN@127.0.0.1/0", "neither a directory"),
+        ("ADDRESS", "neither a directory"),
+        ("replidict://HIDDEN@ADDRESS", "give one of these"),
+        ("replidict://connect=ADDRESS&token=HIDDEN", "give one of these"),
+        ("replidict://?connect=&token=HIDDEN", "doesn't say where"),
+        ("replidict://?connect=ADDRESS&pickle=0", "must be True or False"),
+        ("replidict://?connect=ADDRESS&tokn=HIDDEN", "tokn"),
+        ("replidict://?connect=ADDRESS&token_file=HIDDEN", "not the token itself"),
+        ("replidict://?connect=ADDRESS&token=HIDDEN&token_file=file", "not both"),
+    ],
+)
+def test_a_wrong_url_is_refused(url, why, tmp_path, monkeypatch):
+    """A wrong URL doesn't become a folder, and the error doesn't show its credentials."""
+    monkeypatch.chdir(tmp_path)
+    for make in MAKERS:
+        with pytest.raises((TypeError, ValueError, ImproperlyConfigured, WrongBeat), match=why) as caught:
+            make(url.replace("HIDDEN", HIDDEN).replace("ADDRESS", free_addresses(1)[0]))
+        assert HIDDEN not in "".join(traceback.format_exception(caught.value))
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
+    """Only adapters take a URL, so the constructor says that it would create a folder."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(UserWarning, match="a URL is taken for the name of a folder"):
+        ReplicatedDict("replidict:///data")
+
+
+def test_a_url_and_a_directory_name_the_same_dict(tmp_path):
+    """A URL may also have the adapter's own settings."""
+    url = f"replidict://{tmp_path}?share=false&pickle=true&prefix="
+    django.ReplidictCache(url + "a/", {}).set("key", print, None)
+    ReplidictCache(url + "b/&default_timeout=0").set("key", print)
+    assert list(ReplidictCache(path=tmp_path, share=False)._opener()) == ["a/pickle/:1:key", "b/RedisSerializer/key"]
+
+
+def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
+    """The file is read on first use, so an application's settings can be loaded without it."""
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
+        for name, text in {"secret": SECRET, "token": node.create_token("all", write="")}.items():
+            url = f"replidict://?connect={node.status().address}&{name}_file={tmp_path / name}&timeout="
+            storage, one, other = ReplidictStorage(url + "50"), ReplidictCache(url + "50"), ReplidictCache(url + "40")
+            with pytest.raises(SecurityError, match=f"`{name}_file`: can't read {tmp_path}"):
+                one.get("key")
+            (tmp_path / name).write_text(text + "\n")
+            assert storage.incr(name, 60) == one.inc(name) == other.get(name) == 1
+            cores = [each._opener()._core for each in (one, other, storage)]
+            assert [core.timeout for core in cores[:2]] == [50, 40] and len({core.copy for core in cores}) == 1
+        close_all()
