@@ -13,15 +13,23 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore
 from replidict.api.views import contents
-from replidict.archive.replay import KeyHistory, Replay, check_when, reading, state_at
+from replidict.archive.changes import KeyHistory, StoredVersion
+from replidict.archive.files import Owner
+from replidict.archive.replay import Replay, check_when, reading, state_at
+from replidict.archive.sources import Contents
 from replidict.archive.urls import place_at
 from replidict.errors import brief
 from replidict.machine.codec import DEFAULT_CODEC, Codec, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
 from replidict.operations.arguments import warn_caller
-from replidict.operations.revert import Reverting
+from replidict.operations.revert import Reverted, Reverting
+from replidict.remote.network_link import NetworkLink
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress
+from replidict.storage.schema import NUMBERS_PER_SECOND
+
+logger = Logger(__name__)
 
 
 class Version(NamedTuple):
@@ -105,7 +113,9 @@ class Archive:
     def at(self, when: int | dt.datetime | None = None, *, progress: Progress = no_progress) -> Past:
         """Return the dict as it was at a revision or at a time. The whole state is loaded into memory.
 
-        The state at a time never includes a later write, and may lack those of the second before.
+        The state at a time never includes a later write, and may lack those of the second before. Times come from the
+        leader's clock. If that was set back, a time that occurred twice means its first occurrence. A member that is
+        stopped or cut off gives its last state for any later time.
 
         Args:
             when: A revision, a `datetime` with a time zone, or None for the latest state.
@@ -124,7 +134,7 @@ class Archive:
         """Return the changes to a key, oldest first.
 
         If the key is older than the archive, the list begins with the value that it had then. If the archive has a gap,
-        a warning says so.
+        a warning says so. An uploaded archive also has the changes from before a restore.
 
         Args:
             key: The key, with the prefix of its sub-dict.
@@ -137,7 +147,14 @@ class Archive:
         """
         hash(key)
         where = key if type(key) is str else canonical_key_of(key)
-        found = reading(self._location, partial(KeyHistory, key=where, codec=self._codec, progress=progress))
+
+        def read(source: Contents) -> tuple[KeyHistory, list[StoredVersion]]:
+            versions: list[StoredVersion] = []
+            history = KeyHistory({where}.__contains__, versions.append, self._codec)
+            history.read(source, progress)
+            return history, versions
+
+        found, versions = reading(self._location, read)
         for gap in found.gaps:
             warn_caller(f"the history of {brief(key)} may be incomplete. {gap}")
         decode = labelled(self._codec, found.is_fully_labelled).decode
@@ -148,8 +165,37 @@ class Archive:
                 kind,
                 None if data is None else value_of(decode, key, data),
             )
-            for revision, seconds, kind, data in found.versions
+            for _, revision, seconds, kind, data, _ in versions
         ]
+
+
+def is_foreign(core: DictCore[Any, Any], past: Past, revision: int) -> bool:
+    """Whether a state is known to be neither from this dict's cluster, nor from one that it has replaced.
+
+    `revision` is the dict's. A restore raises that to a number that is made from the time. If the other cluster was
+    still written after that time, this one is only a copy of it.
+    """
+    link, owner = getattr(core.copy, "link", None), past._state.source.owner
+    identity = link.search.origin if isinstance(link, NetworkLink) else core.copy.origin
+    if owner.may_be(Owner(identity, core.copy.status().cluster_id)):
+        return False
+    is_later = past.revision < revision and past._state.source.written <= revision / NUMBERS_PER_SECOND + 2
+    return not (is_later and owner.may_be(Owner(identity)))
+
+
+def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) -> Reverted:
+    """Do the work of `ReplicatedDict.revert`."""
+    plan = reverting(core, past)
+    counts = core.run(plan.compare, seconds)
+    if (counts.changed or counts.deleted) and is_foreign(core, past, plan.revision):
+        logger.warning(
+            "%s belongs to another cluster, and reverting to it overwrites %d keys and deletes %d. If that is a "
+            "mistake, revision %d of this cluster's own history has them",
+            past._state.source.name, counts.changed, counts.deleted, plan.revision,
+        )  # fmt: skip
+    if not dry_run:
+        core.run(plan.write, seconds, no_progress)
+    return counts
 
 
 def reverting(core: DictCore[Any, Any], past: Past) -> Reverting:

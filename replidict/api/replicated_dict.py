@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, Self, TypeVar
 
 from typing_extensions import override
 
-from replidict.api.archive import Past, reverting
+from replidict.api.archive import Past, revert
 from replidict.api.core import ABSENT, D, DictCore, K, Runner, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, request_lease
@@ -74,7 +74,6 @@ from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
-from replidict.runtime.progress import no_progress
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
@@ -2227,6 +2226,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Keys get their old deadlines, and jobs come back as jobs. A key that has a lease now is left alone. One that had
         a lease, or would have expired by now, doesn't come back, and is deleted if it has another value now.
+        A job that was running waits again, and one that is still the same job keeps its present state. Entries of a
+        stream come back under their numbers, so readers that are past those don't see them again.
+
+        `past` may be from another cluster. If keys are then overwritten or deleted, a warning is logged.
 
         Args:
             past: The earlier state of the whole dict, from `Archive.at`.
@@ -2251,12 +2254,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     users.revert(Archive("shop").at(before))
             Reverted(added=2, changed=0, deleted=0)
         """
-        core, seconds = self._core, self._core.seconds(timeout)
-        plan = reverting(core, past)
-        counts = core.run(plan.compare, seconds)
-        if not dry_run:
-            core.run(plan.write, seconds, no_progress)
-        return counts
+        return revert(self._core, past, dry_run, self._core.seconds(timeout))
 
     # -- closing ----------------------------------------------------------------------------------------------------
 

@@ -7,16 +7,18 @@ Rules:
    Segments may overlap, and there may be gaps. After a gap, only a snapshot can continue.
 3. A snapshot is an ordinary backup file. A log that begins at index 1 needs none.
 4. A segment is `MAGIC`, a CRC-32 of the rest, one byte that says whether the rest is compressed, and the entries as
-   MessagePack.
+   MessagePack. An uploaded segment is compressed, and ends with the id and the identity of its cluster. Release 0.5.0
+   doesn't write those, and its zlib ignores them.
 """
 
 from __future__ import annotations
 
 import calendar
+import datetime as dt
 import re
 import time
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -34,6 +36,19 @@ _NAME = re.compile(r"(?:.*/)?(\d{12,})-(\d{12,})-(\d{8}T\d{6}Z)(?:-\w+)?\.(log|d
 
 _encode_into = msgspec.msgpack.Encoder().encode_into
 _decode = msgspec.msgpack.Decoder(list[Entry]).decode
+
+
+class Owner(NamedTuple):
+    """The cluster that a file belongs to. A field is empty if it is unknown, and may be only the beginning of an id."""
+
+    identity: str = ""
+    """A random id from when the cluster was founded, which `restore` and `recover` keep."""
+    cluster_id: str = ""
+    """The id that `status` shows. Clusters that were founded at the same addresses have the same one."""
+
+    def may_be(self, other: Owner) -> bool:
+        """Whether both agree, as far as they are known."""
+        return all(one.startswith(two) or two.startswith(one) for one, two in zip(self, other, strict=True))
 
 
 class SnapshotFile(NamedTuple):
@@ -63,6 +78,16 @@ class Files(NamedTuple):
     snapshots: list[SnapshotFile]
     segments: list[SegmentFile]
 
+    @property
+    def written(self) -> int:
+        """The latest time among these files, or 0."""
+        return max([0, *(file.time for file in self.snapshots), *(file.time for file in self.segments)])
+
+    @property
+    def end(self) -> int:
+        """The index of the last log entry that these files include, or 0."""
+        return max([0, *(file.index for file in self.snapshots), *(file.last for file in self.segments)])
+
 
 def listing(names: Iterable[str]) -> Files:
     """Return the snapshots and segments among these files."""
@@ -77,6 +102,11 @@ def listing(names: Iterable[str]) -> Files:
     found.snapshots.sort(key=lambda file: file[1:])
     found.segments.sort(key=lambda file: file[1:])
     return found
+
+
+def local_time(seconds: float) -> str:
+    """Format a time for people. It is local, like a time that they type, and has its offset."""
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat(" ", "seconds")
 
 
 def format_time(seconds: float) -> str:
@@ -99,28 +129,44 @@ def latest_time(entries: Iterable[Entry]) -> int:
     return max((stamp.until for entry in entries if (stamp := stamp_of(entry.command))), default=0)
 
 
-def encode_segment(entries: Sequence[Entry], *, compress: bool = False) -> tuple[str, bytes]:
-    """Return the name and the content of a segment with these consecutive entries."""
+def encode_segment(entries: Sequence[Entry], uploader: Owner | None = None) -> tuple[str, bytes]:
+    """Return the name and the content of a segment with these consecutive entries. `uploader` is None for
+    the local history."""
     plain = bytearray()
     _encode_into(entries, plain)  # unlike `encode`, this doesn't crash if memory runs out
-    kind, body = (_COMPRESSED, zlib.compress(plain, zlib.Z_BEST_SPEED)) if compress else (_PLAIN, plain)
+    kind, body = _PLAIN, memoryview(plain)
+    if uploader is not None:
+        kind = _COMPRESSED
+        body = memoryview(zlib.compress(plain, zlib.Z_BEST_SPEED) + " ".join(uploader).encode())
     name = f"{entries[0].index:012d}-{entries[-1].index:012d}-{format_time(latest_time(entries))}.log"
     return name, b"".join((MAGIC, zlib.crc32(body, zlib.crc32(kind)).to_bytes(4), kind, body))
 
 
-def read_segment(place: ArchivePlace, file: SegmentFile) -> list[Entry]:
-    """Return the entries of a segment. Raises `StorageError` if it can't be read or is damaged."""
+def is_intact(content: bytes | memoryview) -> bool:
+    """Whether these bytes are a segment with the right checksum."""
+    rest = memoryview(content)[len(MAGIC) + 4 :]
+    return bool(rest) and content[: len(MAGIC) + 4] == MAGIC + zlib.crc32(rest).to_bytes(4)
+
+
+def read_segment(
+    place: ArchivePlace, file: SegmentFile, check: Callable[[Owner, str], None] | None = None
+) -> list[Entry]:
+    """Return the entries of a segment. Raises `StorageError` if it can't be read or is damaged. `check` is called with
+    the segment's owner and path."""
     where = f"{place}/{file.name}"
     try:
         content = memoryview(place.read(file.name))
     except OSError as error:
         raise StorageError(f"{where}: can't be read: {error}") from error
-    checksum, rest = content[len(MAGIC) : len(MAGIC) + 4], content[len(MAGIC) + 4 :]
+    rest = content[len(MAGIC) + 4 :]
     if content[: len(MAGIC)] != MAGIC:
         raise StorageError(f"{where}: damaged, or written by a newer release: it doesn't begin as a segment does")
-    if not rest or checksum != zlib.crc32(rest).to_bytes(4):
+    if not is_intact(content):
         raise StorageError(f"{where}: damaged: its checksum is wrong")
-    entries = _decode(zlib.decompress(rest[1:]) if rest[:1] == _COMPRESSED else rest[1:])
+    stream = zlib.decompressobj()
+    entries = _decode(stream.decompress(rest[1:]) if rest[:1] == _COMPRESSED else rest[1:])
+    if check is not None:
+        check(Owner(*stream.unused_data.decode().split(" ")[:2]), where)
     if (entries[0].index, len(entries)) != (file.first, file.last - file.first + 1):
         raise StorageError(f"{where}: damaged: it has the log entries {entries[0].index} to {entries[-1].index}")
     return entries

@@ -2,12 +2,13 @@
 
 `snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
-the same directory is never continued.
+the same directory is never continued. The file `archive-location` says where the node uploads to.
 """
 
 from __future__ import annotations
 
 import mmap
+import os
 import re
 import sqlite3
 import sys
@@ -16,10 +17,17 @@ from contextlib import closing
 from pathlib import Path
 
 from replidict.archive.files import SnapshotFile, format_time, parse_time
+from replidict.archive.places import Folder
+from replidict.archive.urls import without_credentials
+from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
 from replidict.storage.directory import FAILURES, private
 
+logger = Logger(__name__)
+
 SNAPSHOTS, HISTORY, COMMITTED = "snapshots", "history", "committed"
+
+LOCATION = "archive-location"
 
 EXTRA = "-extra"
 """Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""
@@ -33,6 +41,23 @@ _NAME = re.compile(rf"(\d{{12,}})-(\d{{8}}T\d{{6}}Z)(?:{EXTRA})?\.db")
 def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> list[str]:
     """Return the ids that the node in a directory has had, the first one last. Each recovery gives it a new one."""
     return [identity.node_id, *(each.node_id for each in schema.old_clusters(recovered).values())]
+
+
+def note_archive(directory: Path, location: str) -> None:
+    """Record a node's `archive=` without credentials, so that `recover` can compare the directory with the archive."""
+    if noted_archive(directory) != (public := without_credentials(location)):
+        try:
+            Folder(directory).write(LOCATION, os.fsencode(public))
+        except OSError as error:  # a node must be able to start on a full disk
+            logger.warning("%s can't be written, so `recover` will need --archive: %s", directory / LOCATION, error)
+
+
+def noted_archive(directory: Path) -> str | None:
+    """Return what `note_archive` has recorded, or None."""
+    try:
+        return os.fsdecode((directory / LOCATION).read_bytes()) or None
+    except OSError:
+        return None
 
 
 def automatic_name(revision: int, seconds: float, extra: bool) -> str:

@@ -12,12 +12,17 @@ Rules:
 
 from __future__ import annotations
 
-import datetime as dt
+import os
 import re
+import shlex
+from pathlib import Path
 from typing import NamedTuple
 
-from replidict.archive.files import Files, listing
+from replidict.archive.files import Files, listing, local_time
 from replidict.archive.places import ArchivePlace
+from replidict.archive.urls import for_shell
+from replidict.options import NO_NETWORK
+from replidict.storage.snapshot import node_files_in
 
 ID_LENGTH = 16
 
@@ -40,7 +45,7 @@ class Part(NamedTuple):
 class PartContent(NamedTuple):
     """What a part contains."""
 
-    names: list[str]
+    sizes: dict[str, int]
     files: Files
 
     @property
@@ -48,38 +53,50 @@ class PartContent(NamedTuple):
         """The time of its first snapshot, or 0."""
         return self.files.snapshots[0].time if self.files.snapshots else 0
 
-    @property
-    def written(self) -> int:
-        """The latest time among its files, or 0."""
-        return max([0, *(file.time for file in self.files.snapshots), *(file.time for file in self.files.segments)])
+
+def part_named(folder: str) -> Part | None:
+    """Return the part that a folder's name, path or URL stands for, or None."""
+    match = _NAME.fullmatch(os.path.basename(folder))
+    return None if match is None else Part(int(match[1]), match[2], match[3])
 
 
 def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
     """Return the parts of an archive, oldest first. Raises `OSError`."""
-    matches = filter(None, map(_NAME.fullmatch, archive.folders()))
     found: dict[Part, PartContent] = {}
-    for part in sorted(Part(int(match[1]), match[2], match[3]) for match in matches):
-        names = archive.sub(part.name).names()
-        if any(files := listing(names)):
-            found[part] = PartContent(names, files)
+    for part in sorted(filter(None, map(part_named, archive.folders()))):
+        sizes = archive.sub(part.name).sizes()
+        if any(files := listing(sizes)):
+            found[part] = PartContent(sizes, files)
     return found
 
 
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:
     """Return the rivals of the last of these parts (rule 2). The time of a segment is rounded up."""
     *earlier, last = parts
-    return [part for part in earlier if part.number == last.number or parts[part].written >= parts[last].began + 2]
+    return [
+        part for part in earlier if part.number == last.number or parts[part].files.written >= parts[last].began + 2
+    ]
 
 
 def describe_parts(archive: ArchivePlace, parts: dict[Part, PartContent], chosen: list[Part]) -> str:
     """Return the folders of the chosen parts, and when each was last written."""
-    times = {part: dt.datetime.fromtimestamp(parts[part].written, dt.UTC) for part in chosen}
+    times = {part: local_time(parts[part].files.written) for part in chosen}
     return ", ".join(f"{archive.sub(part.name)} (last written at {time})" for part, time in times.items())
 
 
-def restore_advice(archive: ArchivePlace) -> str:
+def restore_command(location: str, directory: Path, address: str) -> str:
+    """Return the command that restores an archive in place of the node with this directory and address. If the
+    directory is in use, the command creates another one beside it."""
+    target = Path(os.path.abspath(directory))
+    while node_files_in(target):
+        target = Path(f"{target}-restored")
+    words = [str(target), *([] if address == NO_NETWORK else ["--address", address])]
+    return f"replidict restore {for_shell(location)} {shlex.join(words)}"
+
+
+def restore_advice(location: str, directory: Path, address: str) -> str:
     """Return what to do about an archive that has the data of another cluster."""
     return (
-        f"To get that data back, run `replidict restore {archive} DIRECTORY` with an empty directory, start that "
-        "node, and let the others join it. To begin with an empty dict, give another archive"
+        f"To get that data back, run `{restore_command(location, directory, address)}` on one machine, start its node "
+        "with that directory, and let the others join it. To begin with an empty dict, give another archive"
     )

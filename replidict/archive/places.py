@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -24,8 +24,12 @@ class ArchivePlace(Protocol):
     def folders(self) -> list[str]:
         """Return the names of the folders directly in this place."""
 
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each file by name, including those in subfolders. A place that doesn't exist has none."""
+
     def names(self) -> list[str]:
-        """Return the names of all files, including those in subfolders. A place that doesn't exist has none."""
+        """Return the names of all files, including those in subfolders."""
+        return list(self.sizes())
 
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
@@ -64,15 +68,17 @@ class Folder(ArchivePlace):
             return []
 
     @override
-    def names(self) -> list[str]:
+    def sizes(self) -> dict[str, int]:
         def refuse(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError):
                 raise error
 
-        found: list[str] = []
+        found: dict[str, int] = {}
         for folder, _, files in os.walk(self.path, onerror=refuse):
             prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
-            found += (prefix + name for name in files)
+            for name in files:
+                with suppress(FileNotFoundError):  # it has just been pruned
+                    found[prefix + name] = os.path.getsize(os.path.join(folder, name))
         return found
 
     @override

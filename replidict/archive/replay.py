@@ -7,6 +7,7 @@ Rules:
    includes what was changed since without a revision, such as a ttl or the attempts of a job.
 3. The state at a time ends before the first write that may be later (see `stamps`), even if the clock was set back
    afterwards. If the archive can't tell when the writes before that were made, there is no such state.
+4. A state from before the latest part began comes from the latest of the earlier parts that has it.
 """
 
 from __future__ import annotations
@@ -15,26 +16,28 @@ import datetime as dt
 import os
 import sys
 import time
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Literal, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from replidict.archive.files import SnapshotFile
-from replidict.archive.sources import BEGINNING, Contents, open_source
+from replidict.archive.files import Owner, SnapshotFile, local_time
+from replidict.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.archive.stamps import Stamp, stamp_of
 from replidict.errors import HistoryLost, StorageError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
 from replidict.machine.digest import StateDigest
-from replidict.machine.equality import canonical_key
-from replidict.machine.outcomes import Changes, Item
+from replidict.machine.outcomes import Changes
 from replidict.machine.queue_operations import adopt_new
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, share_of
+
+logger = Logger(__name__)
 
 T = TypeVar("T")
 
@@ -46,13 +49,18 @@ TRIES = 5
 _NEVER = sys.maxsize
 
 
+def has_vanished(error: Exception) -> bool:
+    """Whether a read has failed because a file was deleted after it was listed."""
+    return isinstance(error.__cause__, FileNotFoundError)
+
+
 def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
     """Call `read` with what an archive contains now."""
     for _ in range(TRIES - 1):
         try:
             return read(open_source(location))
         except StorageError as error:
-            if not isinstance(error.__cause__, FileNotFoundError):
+            if not has_vanished(error):
                 raise
     return read(open_source(location))
 
@@ -82,7 +90,7 @@ class Replay(StateMachine):
         self._limit, self._revision = limit, 0
         super().__init__(codec, _NEVER)
         loaded = 0 if base is BEGINNING else 0.5
-        self._source, self._report = source, share_of(progress, loaded, 1)
+        self.source, self._report = source, share_of(progress, loaded, 1)
         try:
             state, self.term = source.load(base, share_of(progress, 0, loaded))
         except StorageError as error:
@@ -93,11 +101,28 @@ class Replay(StateMachine):
         """The stamp that belongs to the entry that was applied last, if it is known."""
         self.epoch = (base.time or time.time()) - self.coordination.clock.now / 1000
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
+        self._base = base
+        self._written: float | None = None  # when the last revision was made
+
+    def describe(self) -> str:
+        """Say which revision and cluster this state belongs to, and when it was written."""
+        when = "its time is unknown" if self._revision else "the empty dict"
+        if self._written is not None:
+            when = f"written at {local_time(self._written)}"
+        elif self._base.time and self._revision == self._base.revision:
+            when = f"as saved at {local_time(self._base.time)}"
+        elif self._base.time:
+            when = f"written after a snapshot of {local_time(self._base.time)}"
+        return describe_state(self._revision, self.source.owner.cluster_id, when)
+
+    def discard(self) -> None:
+        """Free the keys now. A state machine has reference cycles, so they would stay until the next collection."""
+        self.items.clear()
 
     @property
     def is_at_end(self) -> bool:
         """Whether the archive has no later entry."""
-        return self.applied_index == self._source.last_index
+        return self.applied_index == self.source.last_index
 
     @property
     @override
@@ -137,13 +162,14 @@ class Replay(StateMachine):
         self.settled = self._revision
         self.take_changes()
         self.take_events()
+        self.source.check_owner(Owner(identity_in(self.system_rows)), f"the first segment of {self.source.name}")
         self._report(1.0)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:
-            yield from self._source.entries(self.applied_index, last)
+            yield from self.source.entries(self.applied_index, last)
         except StorageError as error:
-            later = [file.revision for file in self._source.snapshots if file.index > self.applied_index]
+            later = [file.revision for file in self.source.snapshots if file.index > self.applied_index]
             more = f", and again from revision {later[0]} on" if later else ""
             raise StorageError(
                 f"{error}. The archive can be read up to revision {self._revision}{more}"
@@ -152,8 +178,18 @@ class Replay(StateMachine):
     def _apply_entry(self, entry: Entry) -> None:
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp, self.epoch = stamp, stamp.time - stamp.cluster_ms / 1000
-        self.apply(entry.index, entry.command)
+        before = self._revision
+        try:
+            self.apply(entry.index, entry.command)
+        finally:
+            if self._revision != before and self.stamp is not None:
+                self._written = self.stamp.time
         self.term = entry.term
+
+
+def describe_state(revision: int, cluster_id: str, when: str) -> str:
+    """Name a state for the person who is about to go back to it."""
+    return f"revision {revision} of the cluster {cluster_id or '(unknown)'}, {when}"
 
 
 def _without(source: Contents, base: SnapshotFile) -> str:
@@ -179,14 +215,37 @@ def check_when(when: object) -> None:
 
 def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no_progress) -> Replay:
     """Return the state at a revision, at a time, or at the end. Raises `HistoryLost` or `StorageError`."""
+    if isinstance(when, dt.datetime) and when.timestamp() > max(time.time(), source.written) + 60:
+        logger.warning("%s is in the future, so the latest state of %s is used. Check its time zone", when, source.name)
+    try:
+        return _state_in_part(source, when, codec, progress)
+    except HistoryLost:
+        for part in reversed(source.earlier):
+            if _may_be_in(part, when, source):
+                with suppress(HistoryLost):
+                    return _state_in_part(part, when, codec, progress)
+        raise
+
+
+def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
+    """Whether to look for a state in an earlier part (rule 4). That part's last state must not pass for a later time,
+    whose state may have been pruned from the latest part."""
+    if when is None or not latest.snapshots:
+        return False
+    first = latest.snapshots[0]
+    return when < first.revision if isinstance(when, int) else when.timestamp() <= min(earlier.written, first.time + 1)
+
+
+def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
     if isinstance(when, int):
         base = next((file for file in reversed(source.snapshots) if file.revision <= when), None)
         if base is None:
-            _lost(source, codec, f"revision {when}")
+            raise history_lost(source, codec, f"revision {when}")
         replay = Replay(source, base, codec, progress, when)
         replay.run(source.reach(base.index))
         if replay.revision < when:
-            _lost(source, codec, f"revision {when}", replay)
+            replay.discard()
+            raise history_lost(source, codec, f"revision {when}", replay)
         return replay
     what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
     index = source.last_index if when is None else _index_at(source, when.timestamp())
@@ -194,7 +253,7 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
     if index is None or base is None or source.reach(base.index) < index:
         if when is not None and source.segments and not any(file.time for file in source.segments):
             what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
-        _lost(source, codec, what)
+        raise history_lost(source, codec, what)
     replay = Replay(source, base, codec, progress)
     replay.run(index)
     return replay
@@ -230,8 +289,8 @@ def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
         yield from ((entry.index, stamp) for entry in entries if (stamp := stamp_of(entry.command)))
 
 
-def _lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> NoReturn:
-    """Raise `HistoryLost`, and say what the archive has instead. `ended` is a replay that has met a gap or the end."""
+def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> HistoryLost:
+    """Return an error that says what the archive has instead. `ended` is a replay that has met a gap or the end."""
     parts: dict[int, list[SnapshotFile]] = {}
     for file in source.snapshots:
         parts.setdefault(source.reach(file.index), []).append(file)
@@ -244,15 +303,17 @@ def _lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None
             with suppress(StorageError):
                 replay = Replay(source, files[-1], codec)
                 replay.run(last)
+                replay.discard()
                 current = replay.revision
         has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
     text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
     for last in parts:
-        text += "".join(f". {each}" for each in _gap_after(source, last))
+        text += "".join(f". {each}" for each in gap_after(source, last))
     text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
     if source.earlier:
-        text += f". For the time before a restore, read an earlier part instead: {', '.join(map(str, source.earlier))}"
-    raise HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
+        listed = ", ".join(f"{part.name} (up to {local_time(part.written)})" for part in source.earlier)
+        text += f". For the time before a restore, read an earlier part instead: {listed}"
+    return HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
 
 
 def _period(source: Contents, base: SnapshotFile, last: int) -> str:
@@ -264,11 +325,10 @@ def _period(source: Contents, base: SnapshotFile, last: int) -> str:
     if base is BEGINNING:
         with suppress(StorageError):
             first = next(_stamps(source, 0))[1].until
-    start, end = (dt.datetime.fromtimestamp(each, dt.UTC).isoformat(" ") for each in (first or times[0], max(times)))
-    return f" (from {start} to {end})"
+    return f" (from {local_time(first or times[0])} to {local_time(max(times))})"
 
 
-def _gap_after(source: Contents, index: int) -> Iterator[str]:
+def gap_after(source: Contents, index: int) -> Iterator[str]:
     """Describe the gap after an index, if there is one."""
     following = [first - 1 for first, _ in source.spans if first > index + 1]
     following += [file.index for file in source.snapshots if file.index > index]
@@ -277,66 +337,3 @@ def _gap_after(source: Contents, index: int) -> Iterator[str]:
             f"The log entries {index + 1} to {min(following)} were never archived, or the file {index + 1:012d}-*.log "
             "is missing"
         )
-
-
-# -- versions ---------------------------------------------------------------------------------------------------------
-
-
-class StoredVersion(NamedTuple):
-    """One change to a key. `time` is None if it is unknown, and `value` if the key was removed."""
-
-    revision: int
-    time: float | None
-    kind: Literal["set", "delete", "expire"]
-    value: bytes | None
-
-
-class KeyHistory:
-    """The changes to one key in an archive, oldest first."""
-
-    def __init__(self, source: Contents, key: Hashable, codec: Codec, progress: Progress = no_progress) -> None:
-        """`key` is a canonical key. Raises `HistoryLost` or `StorageError`."""
-        self.versions: list[StoredVersion] = []
-        self.gaps: list[str] = []
-        """Says where changes may be missing."""
-        self._key = key
-        self._item: Item | None = None
-        bases: list[SnapshotFile] = []  # the first snapshot after each gap
-        for base in source.snapshots:
-            if not bases or base.index > source.reach(bases[-1].index):
-                bases.append(base)
-        reached = -1
-        for done, base in enumerate(bases):
-            if done:
-                self.gaps += _gap_after(source, reached)
-            reached = self._follow(source, base, codec, share_of(progress, done / len(bases), (done + 1) / len(bases)))
-        if reached < source.last_index:
-            _lost(source, codec, "the latest changes")
-
-    def _follow(self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress) -> int:
-        """Add the changes from a snapshot up to the next gap. Returns the last index before that."""
-        self._replay = replay = Replay(source, base, codec, progress)
-        self.is_fully_labelled = replay.is_fully_labelled
-        item, last = replay.items.get(self._key), source.reach(base.index)
-        if item is not None and item != self._item:
-            self.versions.append(StoredVersion(item.revision, None, "set", item.value))
-        elif item is None and self._item is not None:
-            self.versions.append(StoredVersion(replay.revision, None, "delete", None))
-        self._item = item
-        replay.run(last, self._note_entry)
-        return last
-
-    def _note_entry(self) -> None:
-        """Add the changes that the last entry has made. A key keeps its position for as long as it exists."""
-        replay, key = self._replay, self._key
-        before, self._item = self._item, replay.items.get(key)
-        position = None if before is None else before.position
-        seconds = None if replay.stamp is None else replay.stamp.time
-        for part in replay.take_events():
-            for change in part:
-                if change.position == position or (change.previous is None and canonical_key(change.key) == key):
-                    position = change.position
-                    if self.versions and self.versions[-1].revision == change.revision:
-                        self.versions.pop()  # a transaction has written the key twice
-                    kind = "delete" if change.kind == "clear" else change.kind
-                    self.versions.append(StoredVersion(change.revision, seconds, kind, change.value))

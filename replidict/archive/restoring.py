@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import os
 import sqlite3
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
-from replidict.archive.replay import Replay, When, check_when, reading, state_at
+from replidict.archive.files import local_time
+from replidict.archive.replay import Replay, When, check_when, describe_state, reading, state_at
 from replidict.archive.sources import backup_at
 from replidict.machine.codec import Codec
 from replidict.runtime.progress import Progress, no_progress, share_of
 from replidict.storage import schema, snapshot
 
 ROWS_AT_ONCE = 10_000
+
+
+class Restored(NamedTuple):
+    """Which state was restored, and from where."""
+
+    source: str
+    description: str
 
 
 def restore(
@@ -24,16 +34,20 @@ def restore(
     when: When,
     codec: Codec,
     progress: Progress = no_progress,
-) -> int:
+) -> Restored:
     """Create a node at `path` with the state that an archive had at a revision or time, as `snapshot.restore` does for
-    a backup. Returns that revision. Raises `HistoryLost` or `StorageError`."""
+    a backup. Raises `HistoryLost` or `StorageError`."""
     check_when(when)
     if when is None and (backup := backup_at(location)):
-        return snapshot.restore(backup, path, address, progress)
+        revision, origin = snapshot.restore(backup, path, address, progress), snapshot.describe(backup).origin
+        assert origin is not None
+        saved = f"as saved at {local_time(dt.datetime.fromisoformat(origin.taken_at).timestamp())}"
+        return Restored(str(backup), describe_state(revision, origin.cluster_id, saved))
     snapshot.refuse_a_node(path)
     state = reading(location, partial(state_at, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
     snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)))
-    return state.revision
+    state.discard()
+    return Restored(state.source.name, state.describe())
 
 
 def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import datetime as dt
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from replidict.archive.files import Files, SegmentFile, SnapshotFile, latest_time, listing, read_segment
+from replidict.archive.files import Files, Owner, SegmentFile, SnapshotFile, latest_time, listing, read_segment
 from replidict.archive.node_files import (
     COMMITTED,
     HISTORY,
@@ -22,7 +22,7 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.archive.parts import describe_parts, parts_of, rivals
+from replidict.archive.parts import describe_parts, part_named, parts_of, rivals
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.errors import StorageError
@@ -55,7 +55,10 @@ class Loaded(NamedTuple):
 def open_source(location: str | os.PathLike[str]) -> Contents:
     """Find out what an archive contains now. Raises `StorageError` if there is none, or it can't be read."""
     check_sqlite()
-    place = place_at(location)
+    return _open_place(place_at(location))
+
+
+def _open_place(place: ArchivePlace) -> Contents:
     try:
         if isinstance(place, Folder):
             path = place.path
@@ -79,7 +82,7 @@ def backup_at(location: str | os.PathLike[str]) -> Path | None:
 def _of_latest_part(place: ArchivePlace) -> Contents:
     """Read the latest part of an archive that members upload to. `place` may also be one of its parts."""
     if not (parts := parts_of(place)):
-        return Contents(place)
+        return _of_folder(place)
     *earlier, latest = parts
     if len(tied := [part for part in parts if part.number == latest.number]) > 1:
         raise StorageError(
@@ -93,8 +96,26 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
             describe_parts(place, parts, [latest]), describe_parts(place, parts, found),
         )  # fmt: skip
     source = Contents(place.sub(latest.name), parts[latest].files)
-    source.earlier = [place.sub(part.name) for part in earlier]
+    source.earlier = [
+        Contents(place.sub(part.name), parts[part].files) for part in earlier if part.identity == latest.identity
+    ]
     return source
+
+
+def _of_folder(place: ArchivePlace) -> Contents:
+    """Read a folder that has no parts. Refuses one above several archives or nodes, whose files would be mixed."""
+    folders: dict[str, list[str]] = {}
+    for name in place.names():
+        folder, _, file = name.rpartition("/")
+        if file == FILE_NAME or any(listing([file])):
+            folders.setdefault(folder, []).append(file)
+    if not folders or "" in folders:
+        return Contents(place, listing(folders.get("", [])))
+    found = {each.rpartition("/")[0] if part_named(each) else each.partition(f"/{HISTORY}/")[0] for each in folders}
+    if len(found) > 1:
+        listed = ", ".join(str(place.sub(each)) for each in sorted(found))
+        raise StorageError(f"{place} has several archives or nodes in it. Give one of them: {listed}")
+    return _open_place(place.sub(found.pop()))
 
 
 def _of_backup(path: Path) -> Contents:
@@ -106,6 +127,7 @@ def _of_backup(path: Path) -> Contents:
         Folder(path.parent), Files([SnapshotFile(path.name, found.index, found.revision, int(taken))], [])
     )
     source.name = str(path)
+    source.owner = Owner()
     return source
 
 
@@ -113,12 +135,16 @@ class Contents:
     """The files of an archive. Reading one raises `StorageError`, which is caused by a `FileNotFoundError` if the file
     has been deleted since."""
 
-    def __init__(self, place: ArchivePlace, files: Files | None = None) -> None:
-        """Raises `OSError` if the files can't be listed, and `StorageError` if there are none."""
+    def __init__(self, place: ArchivePlace, files: Files) -> None:
+        """Raises `StorageError` if there are no files."""
         self.place, self.name = place, str(place)
-        self.earlier: list[ArchivePlace] = []
-        """The archive's other parts, oldest first."""
-        snapshots, self.segments = listing(place.names()) if files is None else files
+        self.earlier: list[Contents] = []
+        """The parts of the clusters that this one was restored or recovered from, oldest first."""
+        part = part_named(self.name)
+        self.owner = Owner() if part is None else Owner(part.identity, part.cluster_id)
+        """The cluster that all files must belong to, as far as it is known yet."""
+        self.written = files.written
+        snapshots, self.segments = files
         if not snapshots and not self.segments:
             raise StorageError(f"{place} is no archive: it has neither a snapshot nor a segment of the log")
         self.unreadable = [file for file in snapshots if file.index == UNREADABLE]
@@ -128,6 +154,12 @@ class Contents:
         self.snapshots = beginning + [file for file in snapshots if file.index != UNREADABLE]
         """The states from which a replay can start, oldest first."""
         self.last_index = max([0, *(file.index for file in snapshots), *(last for _, last in self.spans)])
+
+    def check_owner(self, owner: Owner, where: str) -> None:
+        """Raise `StorageError` if the file `where` has another owner than the others."""
+        if not self.owner.may_be(owner):
+            raise StorageError(f"{where} belongs to another cluster than the rest of the archive")
+        self.owner = Owner(*map(max, self.owner, owner))
 
     def reach(self, index: int) -> int:
         """Return the last index to which the log leads from this one, without a gap."""
@@ -145,7 +177,7 @@ class Contents:
 
     def read(self, file: SegmentFile) -> list[Entry]:
         """Return the entries of a segment."""
-        return read_segment(self.place, file)
+        return read_segment(self.place, file, self.check_owner)
 
     def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
         """Return the state in a snapshot."""
@@ -162,7 +194,14 @@ class Contents:
             raise StorageError(f"{where}: can't be read: {error}") from error
         if (found.index, found.revision) != (file.index, file.revision):
             raise StorageError(f"{where}: damaged: it has revision {found.revision}, at log entry {found.index}")
+        cluster_id = "" if found.origin is None else found.origin.cluster_id
+        self.check_owner(Owner(identity_in(state.system_rows), cluster_id), where)
         return Loaded(state, found.term)
+
+
+def identity_in(system_rows: Mapping[str, bytes]) -> str:
+    """Return the `Owner.identity` of a state."""
+    return system_rows.get("identity", b"").decode()
 
 
 def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
@@ -197,12 +236,19 @@ class _NodeContents(Contents):
             with ExitStack() as ends:
                 db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
                 files = self._read(db)
+                cluster_id = schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id
         except (KeyError, schema.Damage, *FAILURES) as error:
             raise StorageError(
                 f"{file}: can't be read: {error}. To use the history without its newest changes, make a copy of the "
                 "directory that lacks this file"
             ) from error
         super().__init__(Folder(path), files)
+        self.owner = Owner("", cluster_id)
+
+    @override
+    def check_owner(self, owner: Owner, where: str) -> None:
+        """A recovered node keeps the snapshots of its old cluster, so only the identity has to agree."""
+        super().check_owner(Owner(owner.identity, self.owner.cluster_id or owner.cluster_id), where)
 
     def _segments(self, node_id: str) -> list[SegmentFile]:
         prefix = f"{HISTORY}/{node_id}"

@@ -11,6 +11,8 @@ Rules:
 5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
 6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's
    clock may be wrong, so the storage's own clock must agree: it has seen that much time pass until the latest upload.
+7. A file is damaged if it no longer has the size that it was written with. A segment that another process has written
+   is read once instead. A damaged file counts as missing, and is deleted once the latest state can be restored again.
 """
 
 from __future__ import annotations
@@ -23,8 +25,18 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from replidict.archive.files import Files, SegmentFile, encode_segment, listing, snapshot_name
-from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of, restore_advice
+from replidict.archive.files import (
+    Files,
+    Owner,
+    SegmentFile,
+    encode_segment,
+    is_intact,
+    listing,
+    local_time,
+    read_segment,
+    snapshot_name,
+)
+from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of
 from replidict.archive.places import UNFINISHED, ArchivePlace
 from replidict.errors import ClosedError, ReplidictError, StorageError
 from replidict.options import MiB, Options
@@ -37,11 +49,15 @@ logger = Logger(__name__)
 
 SEGMENT_BYTES = 4 * MiB  # a segment ends after about this many bytes of commands
 MERGE_AFTER = 60  # how many small segments are merged
+SMALL_FILE_BYTES = 64 * 1024  # the segments of other processes are merged if their files are smaller than this
+CHECK_AT_ONCE = 16  # how many segments of other processes one `tidy` reads
+SMALLEST_PAGE = 512  # the size of every SQLite file is a multiple of this
 
 LONG_LOG_BYTES = 32 * MiB  # a log that is longer than both this and the dict is worth a snapshot
 ENTRY_BYTES = 200  # replaying an entry takes at least as long as loading this many bytes
-SNAPSHOT_EVERY = 86400.0  # in seconds, like the next two; a quarter of `archive_retain` applies if that is shorter
-TIDY_EVERY = 600.0
+SNAPSHOT_EVERY = 86400.0  # in seconds, like the next three; a quarter of `archive_retain` applies if that is shorter
+SNAPSHOT_RETRY = 600.0
+TIDY_EVERY = 60.0
 READERS_GRACE = 120.0
 REST = 5  # after a snapshot could not be uploaded, the node waits this many times as long as making it took
 
@@ -64,11 +80,17 @@ class NodeFacts(NamedTuple):
 class UploadOrigin(Protocol):
     """The node whose data is uploaded. Methods may raise `ReplidictError` or `OSError`."""
 
+    restore_advice: str
+    """How to replace this node with one that is restored from the archive."""
+
     def facts(self) -> NodeFacts:
         """Return the present facts."""
 
     def replays_from_start(self) -> bool:
         """Whether the state follows from the log alone."""
+
+    def recovered_up_to(self) -> float:
+        """Return the last index that `recover` took over from the old cluster, or infinity if there was no recovery."""
 
     def snapshot_bytes(self) -> int:
         """Return roughly how large a snapshot would be."""
@@ -106,6 +128,15 @@ class Uploader:
         self._later: list[Part] = []  # other clusters' parts that are not older than this one's
         self._request_times = (inf, 0.0)  # when the present request began, and how long it may take
         self._is_stopped = False
+        self._sizes: dict[str, int] = {}  # of the part's files, at the last listing
+        self._intact_sizes: dict[str, int] = {}  # of the files that this uploader has written or read
+        self._written: set[str] = set()
+        self._damaged: set[str] = set()
+        self._begun: Part | None = None  # the last part that this uploader has begun
+        self.reached = 0
+        """The index up to which the archive is known to be restorable."""
+        self.doubts = 0
+        """How often the archive could not be listed, or has turned out to lack something."""
         self.gap = 0
         """The last entry of the latest gap in the part's log, or 0."""
         self.needs_log_after = 0
@@ -151,9 +182,35 @@ class Uploader:
 
     # -- finding the part ---------------------------------------------------------------------------------------------
 
-    def _survey(self) -> list[str]:
-        """Find this cluster's part, and where it ends (rules 1 to 3). Returns the names of its files."""
+    def _survey(self) -> None:
+        """Find out what this cluster's part has, and withdraw `reached` unless that confirms it."""
         self.forget()
+        before, is_confirmed = self._end, False
+        try:
+            part, self._sizes, is_first = self._find_part()
+            self._find_damage(part)
+            self._files = listing(self._sizes.keys() - self._damaged)
+            self._end = self._files.end
+            base = self._files.snapshots[-1].index if self._files.snapshots else 0
+            self._is_whole = (
+                all(last <= base for _, last in _gaps(self._files))
+                and listing(self._damaged).end <= base
+                and (bool(self._end) or (is_first and self._origin.replays_from_start()))
+            )
+            self._small = [each for each in self._small if each[0].last <= self._end]
+            logged = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
+            self._log_bytes = max(self._log_bytes, logged)
+            self._part = part
+            is_confirmed = self._is_whole and self._end >= max(before, 1)
+        finally:
+            if not is_confirmed:
+                self.reached = 0
+                self.doubts += 1
+        if before and not is_confirmed:
+            logger.warning("%s has lost files, and can't be restored in full until they are uploaded again", self)
+
+    def _find_part(self) -> tuple[ArchivePlace, dict[str, int], bool]:
+        """Return this cluster's part, the sizes of its files, and whether the archive is empty (rules 1 to 3)."""
         with self._request():
             parts = parts_of(self._archive)
         facts = self._origin.facts()
@@ -161,10 +218,13 @@ class Uploader:
         own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
         if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
             raise StorageError(
-                f"it has the data of another cluster, and is left as it is. {restore_advice(self._archive)}"
+                f"it has the data of another cluster, and is left as it is. {self._origin.restore_advice}"
             )
         if own is None or not self._continues(parts[own].files):
             own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
+            if parts and own != self._begun:
+                self._warn_of_hidden_writes(*max(parts.items()))
+            self._begun = own
         later = [part for part in parts if part != own and part.number >= own.number]
         if later and later != self._later:
             logger.error(
@@ -172,15 +232,43 @@ class Uploader:
                 "is only a trial copy, stop it and delete its part", self, later[-1].name, own.name,
             )  # fmt: skip
         self._later = later
-        names, self._files = parts.get(own, PartContent([], Files([], [])))
-        self._end = _end_of(self._files)
-        base = self._files.snapshots[-1].index if self._files.snapshots else 0
-        self._is_whole = all(last <= base for _, last in _gaps(self._files)) and (
-            bool(self._end) or (not parts and self._origin.replays_from_start())
-        )
-        self._small = [each for each in self._small if each[0].last <= self._end]
-        self._part = self._archive.sub(own.name)
-        return names
+        return self._archive.sub(own.name), parts[own].sizes if own in parts else {}, not parts
+
+    def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:
+        """Log if the part that readers have got so far has writes that this cluster lacks."""
+        if content.files.end > self._origin.recovered_up_to() or not self._continues(content.files):
+            logger.warning(
+                "the archive %s has writes up to %s that this cluster lacks, because it was restored, recovered or put "
+                "back from an older state. The cluster begins a new part. To get those writes back, revert or restore "
+                "from %s", self, local_time(content.files.written), self._archive.sub(part.name),
+            )  # fmt: skip
+
+    def _find_damage(self, part: ArchivePlace) -> None:
+        """Add the files with a wrong size to `_damaged` (rule 7), and forget those that are gone."""
+        self._intact_sizes = {name: size for name, size in self._intact_sizes.items() if name in self._sizes}
+        self._written &= self._sizes.keys()
+        # Another member may have replaced a damaged file, so each one is looked at again.
+        suspects, self._damaged = self._damaged, set()
+        snapshots, segments = listing(self._sizes)
+        for segment in segments:
+            if segment.name in suspects or self._has_wrong_size(segment.name, self._sizes[segment.name]):
+                self._check_segment(part, segment)
+        for name in (file.name for file in snapshots):
+            if self._has_wrong_size(name, self._sizes[name], SMALLEST_PAGE):
+                with self._request(self._sizes[name]), part.local(name) as path:  # a listing can be wrong
+                    if self._has_wrong_size(name, path.stat().st_size, SMALLEST_PAGE):
+                        self._damaged.add(name)
+
+    def _has_wrong_size(self, name: str, size: int, unit: int = 1) -> bool:
+        return not size or size != self._intact_sizes.get(name, size - size % unit)
+
+    def _check_segment(self, part: ArchivePlace, file: SegmentFile) -> None:
+        with self._request(self._sizes[file.name]):
+            content = part.read(file.name)
+        if is_intact(content):
+            self._intact_sizes[file.name] = self._sizes[file.name]
+        else:
+            self._damaged.add(file.name)
 
     def _descends_from(self, part: Part, content: PartContent) -> bool:
         """Whether this cluster was restored from the one of that part. Each restore raises the revision above those of
@@ -191,17 +279,11 @@ class Uploader:
 
     def _continues(self, files: Files) -> bool:
         """Whether this node's log leads to the end of these files (rule 3)."""
-        end = _end_of(files)
+        end = files.end
         if end > self._origin.facts().applied:
             self._origin.catch_up()
         tags = {self._tag(end), *map(_tag_of, _names_at(files, end))} - {UNKNOWN_TERM}
-        if end <= self._origin.facts().applied and len(tags) <= 1:
-            return True
-        logger.warning(
-            "%s has writes that this cluster lacks, probably because its directories were replaced with older copies. "
-            "Those stay in the archive, and the cluster begins a new part", self,
-        )  # fmt: skip
-        return False
+        return end <= self._origin.facts().applied and len(tags) <= 1
 
     def _tag(self, index: int) -> str:
         term_id = self._origin.term_id(index)
@@ -209,16 +291,16 @@ class Uploader:
 
     # -- uploading ----------------------------------------------------------------------------------------------------
 
-    def upload(self, until: int, *, in_a_hurry: bool = False) -> None:
-        """See to it that the archive has the state at this index, or a later one. If `in_a_hurry`, leave out the
-        snapshots and merges that only make the archive easier to read."""
+    def upload(self, until: int) -> None:
+        """See to it that the archive has the state at this index, or a later one."""
         if self._part is None:
             self._survey()
         before = self._end
         if not (self._is_whole and self._append(until)):
             self._upload_snapshot()
-        if self._end > before and not in_a_hurry:
-            self._merge()
+        self.reached = max(self.reached, until)
+        if self._end > before:
+            self._merge_small_segments()
             self._renew_snapshot()
         self.needs_log_after = self._small[0][0].first - 1 if self._small else self._end
 
@@ -256,7 +338,8 @@ class Uploader:
         return entries
 
     def _write_segment(self, entries: list[Entry]) -> SegmentFile:
-        name, content = encode_segment(entries, compress=True)
+        facts = self._origin.facts()
+        name, content = encode_segment(entries, Owner(facts.identity, facts.cluster_id))
         [file] = self._write(name, entries[-1].index, content, len(content)).segments
         return file
 
@@ -265,17 +348,41 @@ class Uploader:
         name = name.replace(".", f"-{self._tag(index)}.")
         with self._request(size):
             self._part.write(name, content)
+        self._sizes[name] = self._intact_sizes[name] = size
+        self._written.add(name)
+        self._damaged.discard(name)
         added = listing([name])
         self._files.snapshots.extend(added.snapshots)
         self._files.segments.extend(added.segments)
         return added
 
-    def _merge(self) -> None:
-        """Rule 5."""
+    def _merge_small_segments(self) -> None:
+        """Upload this uploader's small segments again as one file, once there are enough (rule 5)."""
         if len(self._small) >= MERGE_AFTER or sum(size for _, size in self._small) >= SEGMENT_BYTES:
             if entries := self._read(self._small[0][0].first - 1, self._small[-1][0].last, inf):
                 self._write_segment(entries)
             self._small = []
+
+    def _merge_inherited_segments(self, part: ArchivePlace) -> None:
+        """Merge the small segments that earlier processes have left, because each ran only briefly (rule 5)."""
+        run: list[SegmentFile] = []  # consecutive ones, newest first
+        for file in reversed(_since_snapshot(self._files)):
+            is_small = file.name not in self._written and self._sizes[file.name] < SMALL_FILE_BYTES
+            run = [*run, file] if is_small else []
+            if len(run) == MERGE_AFTER:
+                break
+        else:
+            return
+        entries: list[Entry] = []
+        for file in run:
+            found = self._read(file.first - 1, file.last, inf)
+            if len(found) <= file.last - file.first:
+                with self._request(SMALL_FILE_BYTES):
+                    found = read_segment(part, file)
+            entries[:0] = found[: entries[0].index - file.first] if entries else found
+            if sum(len(entry.command) for entry in entries) >= SEGMENT_BYTES:
+                break
+        self._write_segment(entries)
 
     def _upload_snapshot(self) -> None:
         if (began := clock()) < self._rests_until:
@@ -301,7 +408,7 @@ class Uploader:
         is_due = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
         is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
         if is_due and index < self._end and clock() >= self._snapshot_not_before:
-            self._snapshot_not_before = clock() + self._every(TIDY_EVERY)
+            self._snapshot_not_before = clock() + self._every(SNAPSHOT_RETRY)
             try:
                 self._upload_snapshot()
                 self._snapshot_not_before = -inf
@@ -312,21 +419,32 @@ class Uploader:
     # -- pruning ------------------------------------------------------------------------------------------------------
 
     def tidy(self) -> None:
-        """Replace what has disappeared from the part, and delete what it no longer needs. After half an
+        """Replace what the part has lost, and delete what it no longer needs. After half an
         `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
         self.tidy_at = clock() + max(self._every(TIDY_EVERY), 1.0)
-        before, names = self._end, self._survey()
+        doubts = self.doubts
+        self._survey()
         part = self._part
         assert part is not None
         try:
-            if not self._end or self._end < before or not self._is_whole:
-                self.upload(self._origin.facts().applied, in_a_hurry=True)
+            unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
+            for file in unread[-CHECK_AT_ONCE:]:
+                self._check_segment(part, file)
+            if any(file.name in self._damaged for file in unread):
+                self._survey()
+            if self.doubts != doubts:
+                self.upload(self._origin.facts().applied)
             self._fill_gaps()
+            for name in sorted(self._damaged):
+                logger.warning("%s/%s is damaged, and is deleted. The latest state no longer needs it", part, name)
+                with self._request():
+                    part.remove(name)
+            self._merge_inherited_segments(part)
         finally:
-            self._prune(part, names)  # the archive may have failed because it is full
+            self._prune(part)  # the archive may have failed because it is full
 
-    def _prune(self, part: ArchivePlace, names: list[str]) -> None:
-        needless = [name for name in names if name.endswith(UNFINISHED)]
+    def _prune(self, part: ArchivePlace) -> None:
+        needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
         needless += _expired(self._files, self._oldest_needed(part))
         needless += _merged(self._files, self._now() - self._every(READERS_GRACE))
         deadline = clock() + max(self._options.archive_interval / 2, 1.0)
@@ -346,7 +464,7 @@ class Uploader:
         if not old:
             return 0
         with self._request():
-            latest = part.written_at(_names_at(self._files, _end_of(self._files))[-1])
+            latest = part.written_at(_names_at(self._files, self._files.end)[-1])
         for file in reversed(old):
             with self._request():
                 written = part.written_at(file.name)
@@ -359,8 +477,10 @@ def _tag_of(name: str) -> str:
     return name.rpartition("-")[2].partition(".")[0]
 
 
-def _end_of(files: Files) -> int:
-    return max([0, *(file.index for file in files.snapshots), *(file.last for file in files.segments)])
+def _since_snapshot(files: Files) -> list[SegmentFile]:
+    """Return the segments that a restore of the latest state reads, in order."""
+    base, merged = files.snapshots[-1].index if files.snapshots else 0, set(_merged(files, inf))
+    return sorted(file for file in files.segments if file.last > base and file.name not in merged)
 
 
 def _names_at(files: Files, index: int) -> list[str]:
@@ -374,7 +494,7 @@ def _gaps(files: Files) -> list[tuple[int, int]]:
     gaps, reached = [], files.snapshots[0].index if files.snapshots else 0
     if any(file.first == 1 for file in files.segments):
         reached = 0
-    end = _end_of(files)
+    end = files.end
     for first, last in [*sorted((file.first, file.last) for file in files.segments), (end + 1, end)]:
         if first > reached + 1:
             gaps.append((reached, first - 1))

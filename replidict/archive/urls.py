@@ -6,6 +6,7 @@ Rules:
 2. A URL may contain credentials, before the host or in its query. Messages show neither, also if a driver quotes them.
 3. Nothing is cached, because other processes change the archive.
 4. An object store shows a file only once it is complete. Elsewhere, a file is written under another name, and renamed.
+5. After an error, the driver is replaced. The new one connects again, and reads its credentials again.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import shlex
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -35,6 +37,16 @@ OBJECT_STORES = {
     **dict.fromkeys(("az", "abfs"), "adlfs"),
 }
 """The protocols of rule 4, and the packages with their drivers."""
+
+SFTP = ("sftp", "ssh")
+_PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko")
+
+CHUNK_BYTES = 8 * 1024 * 1024
+"""How much of a file is sent to an object store at a time. By default, s3fs holds ten chunks of 50 MiB in memory."""
+
+_PUBLIC_OPTIONS = ("endpoint_url", "profile", "key_filename", "host_key_policy", "username", "account_name", "project")
+# These options are strings even if they consist of digits.
+_TEXT_OPTION = re.compile(r"key|secret|pass|token|credential|sig|user|name|acc(oun)?t|profile|project|host|path|id$")
 
 _LIKE_URL = re.compile(r"[A-Za-z][\w+.-]+:/|.*://", re.DOTALL)
 # A password may contain any character, but an "@" in a path is not the end of one.
@@ -78,6 +90,39 @@ def shown(location: str) -> str:
     return location if match is None else f"{match[1]}://{re.split('[&#]', match[3])[0].rstrip('/')}"
 
 
+def without_credentials(location: str) -> str:
+    """Like `shown`, but keep what is needed to reach the archive and is not secret, such as `endpoint_url`."""
+    if (match := _URL.fullmatch(location)) is None:
+        return location
+    user = f"{match[2].partition(':')[0]}@" if match[2] and match[1] in SFTP else ""
+    query = "&".join(f"{name}={text}" for name, text in _query(match[4]).items() if not _is_secret(name, text))
+    return f"{match[1]}://{user}{re.split('[&#]', match[3])[0]}?{query}".removesuffix("?")
+
+
+def for_shell(location: str) -> str:
+    """Return an archive as an argument for an advised command. A variable stands in for a URL with credentials."""
+    if without_credentials(location) == location:
+        return shlex.quote(location)
+    return '"${REPLIDICT_ARCHIVE:?set it to the URL of the archive, with its credentials}"'
+
+
+def _query(text: str | None) -> dict[str, str]:
+    return dict(pair.partition("=")[::2] for pair in (text or "").split("&") if pair)
+
+
+def _parse_option(name: str, text: str) -> str | float:
+    if text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    if re.fullmatch(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?", text) and not _TEXT_OPTION.search(name.lower()):
+        return float(text) if "." in text else int(text)
+    return unquote(text)
+
+
+def _is_secret(name: str, text: str) -> bool:
+    value = _parse_option(name, text)
+    return isinstance(value, str) and (name not in _PUBLIC_OPTIONS or "@" in value)
+
+
 class _FileSystem:
     """The file system of a URL. It connects when it is first used."""
 
@@ -88,50 +133,69 @@ class _FileSystem:
             )
         self.protocol, self.shown = match[1], shown(url)
         _import_driver(self.protocol, self.shown)
-        given = dict(pair.partition("=")[::2] for pair in (match[4] or "").split("&") if pair)
-        self._options = {name: {"true": True, "false": False}.get(text, unquote(text)) for name, text in given.items()}
+        given = _query(match[4])
+        self._options = {name: _parse_option(name, text) for name, text in given.items()}
         user, _, password = (match[2] or "").partition(":")
-        hidden = [password or user, *(text for name, text in given.items() if name != "endpoint_url")]
+        hidden = [text for name, text in given.items() if _is_secret(name, text)]
+        hidden.append(password if self.protocol in SFTP else password or user)
         self._hidden = sorted({form for text in hidden if len(text) > 3 for form in (text, unquote(text))}, key=len)
         self._url = url[: match.end(3)]
         if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
             self._url, self._options = self.shown, self._options | {"key": unquote(user), "secret": unquote(password)}
+        elif user and self.protocol in SFTP:  # fsspec would not decode them
+            self._url = self.shown
+            self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
         self._opened: tuple[Any, str] | None = None
+
+    def _connect(self) -> tuple[Any, str]:
+        import fsspec
+
+        from replidict.archive.driver_loop import driver_loop
+
+        options: dict[str, Any] = self._options | {"skip_instance_cache": True, "use_listings_cache": False}
+        if self.protocol in SFTP:
+            from replidict.archive.sftp import SftpDriver
+
+            server = fsspec.utils.infer_storage_options(self._url)
+            return SftpDriver(server["host"], **{"port": server.get("port", 22)} | options), server["path"]
+        if fsspec.get_filesystem_class(self.protocol).async_impl:
+            options["loop"] = driver_loop()
+        if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):
+            options.setdefault("max_concurrency", 1)  # each concurrent request has a buffer
+        files, root = fsspec.url_to_fs(self._url, **options)
+        return files, root.rstrip("/")
+
+    def _disconnect(self) -> None:
+        opened, self._opened = self._opened, None
+        if opened is not None and self.protocol in SFTP:
+            opened[0].close()
 
     @contextmanager
     def opened(self) -> Iterator[tuple[Any, str]]:
         """Yield fsspec's file system, and the archive's path in it. Any error of the driver becomes an `OSError`."""
         try:
-            if self._opened is None:
-                import fsspec
-
-                from replidict.archive.driver_loop import driver_loop
-
-                options: dict[str, Any] = self._options | {"skip_instance_cache": True, "use_listings_cache": False}
-                if fsspec.get_filesystem_class(self.protocol).async_impl:
-                    options["loop"] = driver_loop()
-                files, root = fsspec.url_to_fs(self._url, **options)
-                self._opened = files, root.rstrip("/")
-            yield self._opened
+            if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
+                self._disconnect()
+            self._opened = files, root = self._opened or self._connect()
+            yield files, root
             if self.protocol in S3 and not threading.main_thread().is_alive():
                 import asyncio
 
                 # s3fs closes its connections at exit, but before the last upload, which opens them again.
                 # Its `close_session` waits for only 0.1 s, so the next request could get a half-closed session.
-                files = self._opened[0]
                 asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             kind, text = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError, describe_error(error)
-        if kind is OSError and self.protocol not in OBJECT_STORES:
-            self._opened = None  # drivers with a single connection don't reconnect
+        if kind is OSError:
+            self._disconnect()
         for hidden in reversed(self._hidden):
             text = text.replace(hidden, "***")
         raise kind(text) from None
 
 
 def _import_driver(protocol: str, name: str) -> None:
-    packages = " ".join(["'replidict[archive]'", *([OBJECT_STORES[protocol]] if protocol in OBJECT_STORES else [])])
+    packages = " ".join(["'replidict[archive]'", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
     try:
         import fsspec
 
@@ -153,8 +217,8 @@ class RemoteFolder(ArchivePlace):
     def __str__(self) -> str:
         return self._system.shown + self._folder
 
-    def _list(self) -> list[tuple[str, bool]]:
-        """Return the names in this folder, and whether each is a folder. fsspec's `find` would ignore errors."""
+    def _list(self) -> list[tuple[str, int | None]]:
+        """Return the names in this folder, with sizes, or None for folders. fsspec's `find` would ignore errors."""
         with self._system.opened() as (files, root):
             try:
                 found = files.ls(root + self._folder, detail=True)
@@ -163,19 +227,22 @@ class RemoteFolder(ArchivePlace):
                     with suppress(PermissionError):  # the credentials may be limited to the archive
                         files.ls(root.partition("/")[0])  # a bucket that is missing is not an empty archive
                 return []
-        paths = {each["name"].rstrip("/"): each["type"] == "directory" for each in found}
+        paths = {each["name"].rstrip("/"): None if each["type"] == "directory" else each["size"] for each in found}
         paths.pop(root + self._folder, None)  # some tools store an object for each folder
-        return [(path.rpartition("/")[2], is_folder) for path, is_folder in paths.items()]
+        return [(path.rpartition("/")[2], size) for path, size in paths.items()]
 
     @override
     def folders(self) -> list[str]:
-        return [name for name, is_folder in self._list() if is_folder]
+        return [name for name, size in self._list() if size is None]
 
     @override
-    def names(self) -> list[str]:
-        found: list[str] = []
-        for name, is_folder in self._list():
-            found += [f"{name}/{inner}" for inner in self.sub(name).names()] if is_folder else [name]
+    def sizes(self) -> dict[str, int]:
+        found: dict[str, int] = {}
+        for name, size in self._list():
+            if size is None:
+                found |= {f"{name}/{inner}": each for inner, each in self.sub(name).sizes().items()}
+            else:
+                found[name] = size
         return found
 
     @override
@@ -207,6 +274,8 @@ class RemoteFolder(ArchivePlace):
                 first = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
             if isinstance(content, bytes):
                 files.pipe_file(first, content)
+            elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
+                files.put_file(str(content), first, chunksize=CHUNK_BYTES)
             else:
                 files.put_file(str(content), first)
             if first != target:

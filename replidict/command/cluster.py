@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import click
 
+from replidict.archive.files import local_time
 from replidict.client import Client, UnreachableError
 from replidict.command.literals import shown, utf8
 from replidict.command.options import (
@@ -32,7 +33,6 @@ from replidict.command.output import (
     print_table,
     progress,
     size,
-    timestamp,
 )
 from replidict.errors import ReplidictError, printable
 from replidict.machine.codec import encode, encode_key
@@ -85,7 +85,7 @@ def status(client: Client, as_json: bool) -> None:
         *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("archive", _lag(found.archive_lag))] if found.archive_lag is not None else []),
-        *([("certificate", f"expires on {timestamp(found.certificate_ends)}")] if found.certificate_ends else []),
+        *([("certificate", f"expires on {local_time(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip
 
 
@@ -157,7 +157,7 @@ def members(client: Client, as_json: bool) -> None:
     if node.other_cluster:
         click.echo(_other_cluster(node))
     for change in changes:
-        click.echo(f"{timestamp(change.at)}  {printable(change.reason)}")
+        click.echo(f"{local_time(change.at)}  {printable(change.reason)}")
 
 
 @click.command()
@@ -232,7 +232,7 @@ def locks(client: Client, as_json: bool) -> None:
         print_json({"locks": [dataclasses.asdict(lock) for lock in found]})
         return
     rows = [
-        (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, timestamp(lock.since), lock.waiters)
+        (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, local_time(lock.since), lock.waiters)
         for lock in found
     ]
     print_table(["lock", "holder", "says", "token", "since", "waiting"], rows)

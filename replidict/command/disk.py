@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from contextlib import nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 
 import click
 import msgspec
 
+from replidict.archive.checking import check_archive
+from replidict.archive.files import Owner, listing, local_time
+from replidict.archive.node_files import noted_archive
+from replidict.archive.parts import restore_command
+from replidict.archive.places import Folder
+from replidict.archive.replay import describe_state, reading, state_at
+from replidict.archive.urls import is_url, shown
 from replidict.client import Client
 from replidict.command.log_entries import described
 from replidict.command.options import PATH, as_json_option, asking, hint_without_leader
@@ -23,22 +32,35 @@ from replidict.command.output import (
     progress,
     size,
 )
-from replidict.errors import OutcomeUnknown, RemovedError, ReplidictError, StorageError, removed
+from replidict.errors import HistoryLost, OutcomeUnknown, RemovedError, ReplidictError, StorageError, removed
+from replidict.machine.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
 from replidict.protocol.peer_messages import NUMBER_MAX
+from replidict.runtime.paths import expand_home
 from replidict.security import member_of
 from replidict.storage import schema
 from replidict.storage.directory import new_file
 from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
-from replidict.storage.snapshot import Snapshot, check
+from replidict.storage.snapshot import Snapshot, check, node_files_in
+
+
+def archive_location(text: str) -> str:
+    """The type of an argument that is a path or a URL."""
+    if not text:
+        raise click.BadParameter("the path is empty: it may be a shell variable that is not set")
+    return text
+
 
 # -- inspect ----------------------------------------------------------------------------------------------------------
 #
-# `replidict inspect`: shows and checks the data of a stopped node.
+# `replidict inspect`: shows and checks the data of a stopped node, a backup or an archive.
+
+
+_INTACT = "It is intact. `replidict restore` founds a new cluster from it."
 
 
 @click.command("inspect")
-@click.argument("data", type=PATH)
+@click.argument("location", metavar="DATA", type=archive_location)
 @click.option(
     "-n",
     "--entries",
@@ -47,12 +69,17 @@ from replidict.storage.snapshot import Snapshot, check
     help="Also show this many of the latest log entries.",
 )
 @as_json_option
-def inspect_node(data: Path, entries: int, as_json: bool) -> None:
-    """Check the directory of a stopped node, or a backup.
+def inspect_node(location: str, entries: int, as_json: bool) -> None:
+    """Check a stopped node, a backup or an archive.
 
     DATA is only read, never changed. Exits with status 5 if the data is damaged or in use, and with 8 if the
-    node was removed, was refused as a copy of another, or its cluster was recovered without it.
+    node was removed, was refused as a copy of another, or its cluster was recovered without it. For an archive,
+    status 0 means that every file of its latest part is intact, and that it can be restored.
     """
+    data = expand_home(location)
+    if is_url(location) or (not node_files_in(data) and data.is_dir() and any(listing(Folder(data).names()))):
+        _show_archive(location, as_json)
+        return
     if data.is_file():
         _show_backup(check(data), as_json)
         return
@@ -82,6 +109,34 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
         raise removed(found.identity.address)
 
 
+def _show_archive(location: str, as_json: bool) -> None:
+    with progress("Checking") as show:
+        source, latest, damage, gaps = reading(location, partial(check_archive, progress=show))
+    fields: dict[str, object] = {
+        "archive": source.name,
+        "cluster_id": source.owner.cluster_id or None,
+        "oldest_revision": source.snapshots[0].revision if source.snapshots else None,
+        "revision": None if latest is None else latest.revision,
+        "keys": None if latest is None else len(latest.items),
+        "last_written": local_time(source.written) if source.written else None,
+    }
+    lists = {"earlier_parts": [part.name for part in source.earlier], "gaps": gaps}
+    if as_json:
+        print_json(fields | lists | {"restorable": latest is not None, "damage": ". ".join(damage) or None})
+    else:
+        rows = [*fields.items(), *((name[:-1], each) for name, found in lists.items() for each in found)]
+        print_fields([(name.replace("_", " "), value) for name, value in rows])
+    if damage:
+        verdict = (
+            "the archive can't be restored"
+            if latest is None
+            else "only some states can be restored, including the latest"
+        )
+        raise StorageError("\n".join([f"{verdict}:", *damage]))
+    if not as_json:
+        click.echo(_INTACT)
+
+
 def _show_backup(found: Snapshot, as_json: bool) -> None:
     fields: dict[str, object] = {"path": str(found.path)}
     if (origin := found.origin) is not None:
@@ -93,7 +148,7 @@ def _show_backup(found: Snapshot, as_json: bool) -> None:
         print_fields(
             [("backup", fields.pop("path")), *((name.replace("_", " "), value) for name, value in fields.items())]
         )
-        click.echo("It is intact. `replidict restore` founds a new cluster from it.")
+        click.echo(_INTACT)
 
 
 def _fields(found: Inspected) -> list[tuple[str, object]]:
@@ -169,12 +224,23 @@ def _as_dict(found: Inspected) -> dict[str, object]:
 @click.argument("data", type=PATH)
 @click.argument("others", metavar="[OTHER_DATA]...", type=PATH, nargs=-1)
 @click.option("--address", metavar="HOST:PORT", help="Where the node will listen.  [default: as before]")
+@click.option("--archive", type=archive_location, metavar="URL", help="The cluster's archive.  [default: as before]")
+@click.option("--ignore-archive", is_flag=True, help="Go on even if the archive has later writes.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @as_json_option
-def recover(data: Path, others: tuple[Path, ...], address: str | None, yes: bool, as_json: bool) -> None:
+def recover(
+    data: Path,
+    others: tuple[Path, ...],
+    address: str | None,
+    archive: str | None,
+    ignore_archive: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
     """Start a new cluster after losing the majority.
 
-    Use this only if most nodes are gone for good. Writes that only they had are lost.
+    Use this only if most nodes are gone for good. Writes that only they had are lost. If the cluster's archive
+    has some of those, this command refuses, and tells you how to restore the archive instead.
 
     Stop all surviving nodes first. DATA is the directory of the survivor with the most complete log, and
     becomes the only member of the new cluster. OTHER_DATA are the directories of all other survivors, which
@@ -189,6 +255,13 @@ def recover(data: Path, others: tuple[Path, ...], address: str | None, yes: bool
             _print_survivors(found)
             if (refusal := found.refusal()) is not None:
                 raise refusal
+            chosen = found.chosen
+            at = at or chosen.identity.address
+            written = f"last written at {local_time(chosen.written)}"
+            click.echo(f"\nState:   {describe_state(chosen.last_revision, chosen.identity.cluster_id, written)}")
+            click.echo(f"Target:  {data.absolute()}, {describe_address(at)}")
+            if not ignore_archive and (archive := archive or _archive_of(found)):
+                _compare_with_archive(found, archive, at)
             _print_consequences(found)
         if not yes:
             _ask(f"Continue with {data}?")
@@ -202,6 +275,47 @@ def recover(data: Path, others: tuple[Path, ...], address: str | None, yes: bool
         f"{data} is the only member of the new cluster {identity.cluster_id}, at {identity.address}.\n"
         "Start it as before, and have the others join with empty directories.",
     )
+
+
+def describe_address(address: str) -> str:
+    """Say where a new node will listen."""
+    return "without a network" if address == NO_NETWORK else f"at {address}"
+
+
+def _archive_of(found: Survivors) -> str | None:
+    """Return the archive that the survivors last ran with. `REPLIDICT_ARCHIVE` may add the credentials for it."""
+    noted = next(filter(None, (noted_archive(node.path) for node in found.nodes)), None)
+    exported = os.environ.get("REPLIDICT_ARCHIVE")
+    return exported if exported and (noted is None or shown(noted) == shown(exported)) else noted
+
+
+def _compare_with_archive(found: Survivors, archive: str, address: str) -> None:
+    """Raise `ReplidictError` if the archive has writes that the recovery would lose, or if that can't be ruled out."""
+    chosen = found.chosen
+    try:
+        state = reading(archive, partial(state_at, when=None, codec=DEFAULT_CODEC))
+        if not state.source.owner.may_be(Owner(chosen.origin)):
+            raise StorageError(f"{state.source.name} belongs to another cluster")
+    except (HistoryLost, StorageError) as error:
+        problem = f"the archive could not be checked for later writes: {error}"
+        if not found.certain:
+            raise StorageError(
+                f"{problem}. Nothing was changed. Give its location and credentials in --archive, or add "
+                "--ignore-archive to go on without it"
+            ) from error
+        click.echo(f"Warning: {problem}", err=True)
+        return
+    click.echo(f"Archive: {state.describe()}")
+    if state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id)):
+        is_ahead = (state.term, state.applied_index) > (chosen.last_term, chosen.last_index)
+    else:  # one of the two clusters was restored or recovered from the other
+        is_ahead = state.revision > chosen.last_revision
+    if is_ahead:
+        raise ReplidictError(
+            f"the archive {shown(archive)} is ahead of these disks, so nothing was changed. To keep its writes, run "
+            f"`{restore_command(archive, chosen.path, address)}` instead, start the node with that directory, and have "
+            "the others join with empty ones. To give those writes up, add --ignore-archive"
+        )
 
 
 def _ask(question: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import errno
 import io
 import os
@@ -237,11 +236,11 @@ def print_table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         click.echo("  ".join(cells).rstrip())
 
 
-def print_fields(fields: Sequence[tuple[str, object]]) -> None:
-    """Print names and values, one pair on each line."""
+def print_fields(fields: Sequence[tuple[str, object]], *, err: bool = False) -> None:
+    """Print names and values, one pair on each line. With `err`, print them on standard error."""
     width = max(len(name) for name, _ in fields)
     for name, value in fields:
-        click.echo(f"{name.ljust(width)}  {'-' if value is None else value}")
+        click.echo(f"{name.ljust(width)}  {'-' if value is None else value}", err=err)
 
 
 def size(count: int) -> str:
@@ -263,11 +262,6 @@ def age(seconds: float) -> str:
         if seconds >= 2 * factor:
             return f"{seconds / factor:.0f} {unit}"
     return f"{max(seconds, 0):.0f} seconds"
-
-
-def timestamp(seconds: float) -> str:
-    """Format a Unix timestamp as human-readable text, in UTC."""
-    return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(" ", "seconds")
 
 
 def shortened(text: str, length: int = 60) -> str:

@@ -3,104 +3,159 @@
 from __future__ import annotations
 
 import datetime as dt
-import re
-import warnings
+import json
+import shlex
+import tempfile
+from collections.abc import Callable, Hashable, Iterator
+from functools import partial
+from itertools import groupby, islice
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import click
 from click.core import ParameterSource
 
-from replidict.api.archive import Archive, reverting
+from replidict.api.archive import Archive, is_foreign, reverting
 from replidict.api.internals import core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.archive import restoring
-from replidict.archive.replay import When
-from replidict.archive.sources import backup_at
-from replidict.command.disk import check_is_file
+from replidict.archive.changes import KeyHistory, StoredVersion
+from replidict.archive.files import local_time
+from replidict.archive.node_files import noted_archive
+from replidict.archive.replay import When, reading
+from replidict.archive.sources import Contents
+from replidict.archive.urls import for_shell
+from replidict.client import UnreachableError
+from replidict.command.disk import archive_location, check_is_file, describe_address
 from replidict.command.literals import for_scripts, hint_at_prefix, literal_key_option, read, shown, utf8
 from replidict.command.lock import connect_without_copy
+from replidict.command.moments import parse_moment
 from replidict.command.options import PATH, Protection, as_json_option, node_options, nodes_of
-from replidict.command.output import Failure, print_json, print_result, print_table, progress, shortened, timestamp
+from replidict.command.output import (
+    Failure,
+    print_fields,
+    print_result,
+    print_table,
+    progress,
+    shortened,
+)
 from replidict.errors import OutcomeUnknown, ReplidictError
-from replidict.machine.codec import DEFAULT_CODEC, decode_key
+from replidict.machine.codec import DEFAULT_CODEC, decode_key, to_json, value_of
+from replidict.machine.custom_codec import labelled
+from replidict.machine.equality import canonical_key_of
 from replidict.operations.revert import Deviation
 from replidict.options import NO_NETWORK, Options
 from replidict.runtime.paths import expand_home
+from replidict.runtime.progress import Progress
 from replidict.security import member_of
 from replidict.storage import directory
 
 LISTED = 20
-"""How many keys of each kind a dry run lists."""
+"""How many keys of each kind a dry run lists, and how many keys of one revision `history` does."""
+
+TABLE_ROWS = 10_000
+"""A longer history is printed as several tables, so that it doesn't have to fit into memory."""
 
 _KEEP_SNAPSHOTS = Options(snapshot_retain=1_000_000)  # the program may keep more than the default
 
-_AGO = re.compile(r"(\d+(?:\.\d+)?) ?([smhd]|(?:sec|second|min|minute|hour|day)s?) ago")
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-def _moment(text: str) -> When:
-    """The type of `--at`."""
-    text = text.strip()
-    try:
-        if text.isdecimal():
-            return int(text)
-        if ago := _AGO.fullmatch(text.lower()):
-            return dt.datetime.now(dt.UTC) - dt.timedelta(seconds=float(ago[1]) * _SECONDS[ago[2][0]])
-        given = dt.datetime.fromisoformat(text)
-        return given if given.tzinfo else given.astimezone()
-    except (ValueError, OverflowError):
-        raise click.BadParameter(
-            f"{text!r} is neither a revision, nor a time such as '2026-12-26 14:05' or '10m ago'"
-        ) from None
-
-
-def _location(text: str) -> str:
-    if not text:
-        raise click.BadParameter("the path is empty: it may be a shell variable that is not set")
-    return text
-
-
-_AT = "A revision, a local time, or such as '10m ago'."
+_AT = "A revision, or a time: '14:05', '1h30m ago'."
 
 
 @click.command()
-@click.argument("archive", type=_location)
-@click.argument("key", type=utf8)
+@click.argument("archive", type=archive_location)
+@click.argument("key", type=utf8, required=False)
+@click.option("--prefix", type=utf8, metavar="P", help="All keys with this prefix, instead of KEY.")
 @literal_key_option
 @as_json_option
-def history(archive: str, key: str, literal_key: bool, as_json: bool) -> None:
+def history(archive: str, key: str | None, prefix: str | None, literal_key: bool, as_json: bool) -> None:
     """List the changes to KEY, oldest first.
 
-    ARCHIVE is a node's directory, or what the nodes were given as --archive. Exits with status 1 if it knows nothing
-    of the key.
+    ARCHIVE is a node's directory, or what the nodes were given as --archive, which also reaches back across a restore.
+    With --prefix, the keys are listed instead of the values. Exits with status 1 if there is no change to list.
     """
-    with progress("Reading") as show, warnings.catch_warnings(record=True) as gaps:
-        warnings.simplefilter("always", UserWarning)
-        versions = Archive(archive).history(read(key, literal_key), progress=show)
-    for gap in gaps:
-        click.echo(f"Warning: {gap.message}", err=True)
-    if not versions:
-        raise Failure(f"the archive has no version of the key {key!r}")
-    if as_json:
-        for revision, time, kind, value in versions:
-            at = None if time is None else time.isoformat()
-            print_json({"revision": revision, "time": at, "kind": kind, "value": for_scripts(value)})
-        return
-    rows = [
-        (revision, time and timestamp(time.timestamp()), kind, shortened(shown(value)) if kind == "set" else "")
-        for revision, time, kind, value in versions
-    ]
-    print_table(("revision", "time", "kind", "value"), rows)
-    if versions[-1].time is not None or len(versions) > 1:
-        click.echo(f"Hint: --at {versions[-1].revision - 1} is the state just before the last change", err=True)
+    if (key is None) == (prefix is None):
+        raise click.UsageError("give either a KEY or --prefix. For all keys, give --prefix ''")
+    hint_at_prefix(key or prefix, f"--prefix {shlex.quote((key or prefix or '').rstrip('*'))}")
+    wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
+    if key is not None:
+        wanted = {canonical_key_of(read(key, literal_key))}.__contains__
+    with tempfile.TemporaryFile("w+", encoding="utf-8") as lines:
+        listing = _Listing(lines, wanted, key is None, as_json)
+        with progress("Reading") as show:
+            gaps = reading(archive, partial(listing.read, progress=show))
+        for gap in gaps:
+            click.echo(f"Warning: the history may be incomplete. {gap}", err=True)
+        if listing.last is None:
+            what = f"any key under {prefix!r}" if key is None else f"the key {key!r}"
+            raise Failure(f"the archive has no version of {what}")
+        listing.print()
+    if listing.last.before is not None and not as_json:
+        click.echo(f"Hint: --at {listing.last.before} is the state just before the last change", err=True)
+
+
+def _has_prefix(prefix: str, key: Hashable) -> bool:
+    return not prefix or (type(key) is str and key.startswith(prefix))
+
+
+class _Listing:
+    """The output of `history`. It is gathered in a file, because it can be long, and a read may have to begin again."""
+
+    def __init__(self, lines: IO[str], wanted: Callable[[Hashable], bool], of_keys: bool, as_json: bool) -> None:
+        self._lines, self._wanted, self._of_keys, self._as_json = lines, wanted, of_keys, as_json
+        self.last: StoredVersion | None = None
+
+    def read(self, source: Contents, progress: Progress) -> list[str]:
+        """Gather the changes, and return where some may be missing."""
+        self._lines.seek(0)
+        self._lines.truncate()
+        self.last = None
+        found = KeyHistory(self._wanted, self._add, DEFAULT_CODEC)
+        self._decode = partial(value_of, labelled(DEFAULT_CODEC, found.is_fully_labelled).decode)
+        found.read(source, progress)
+        return found.gaps
+
+    def _add(self, version: StoredVersion) -> None:
+        self.last = version
+        key, revision, seconds, kind, data, _ = version
+        detail: object = decode_key(key)
+        if not self._of_keys:
+            detail = None if data is None else self._decode(detail, data)
+        if self._as_json:
+            at = None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat()
+            fields = {"revision": revision, "time": at, "kind": kind}
+            line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(detail)})
+        else:
+            text = shown(detail) if self._of_keys else shortened(shown(detail)) if kind == "set" else ""
+            line = json.dumps([revision, seconds and local_time(seconds), kind, text])
+        print(line, file=self._lines)
+
+    def print(self) -> None:
+        """Print what was gathered."""
+        self._lines.seek(0)
+        if self._as_json:
+            for line in self._lines:
+                click.echo(line, nl=False)
+            return
+        rows = self._rows()
+        while table := [*islice(rows, TABLE_ROWS)]:
+            print_table(("revision", "time", "kind", "key" if self._of_keys else "value"), table)
+
+    def _rows(self) -> Iterator[list[object]]:
+        for change, group in groupby(map(json.loads, self._lines), lambda row: row[:3]):
+            count = 0
+            for count, row in enumerate(group, 1):
+                if count <= LISTED:
+                    yield row
+            if count > LISTED:
+                yield [*change, f"... and {count - LISTED:,} more"]
 
 
 @click.command()
-@click.argument("archive", type=_location)
-@click.option("--at", "when", type=_moment, metavar="WHEN", required=True, help=_AT)
+@click.argument("archive", type=archive_location)
+@click.option("--at", "when", type=parse_moment, metavar="WHEN", required=True, help=_AT)
 @click.option("--prefix", type=utf8, metavar="P", help="Only keys with this prefix.  [default: all]")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and write nothing.")
+@click.option("--other-cluster", is_flag=True, help="Allow ARCHIVE to be another cluster's.")
 @as_json_option
 @node_options
 def revert(
@@ -108,6 +163,7 @@ def revert(
     when: When,
     prefix: str | None,
     dry_run: bool,
+    other_cluster: bool,
     as_json: bool,
     node: str,
     timeout: float,
@@ -116,7 +172,7 @@ def revert(
     """Make keys what they were at an earlier time.
 
     Keys that were added since are deleted. ARCHIVE is a node's directory, a backup, or what the nodes were given as
-    --archive. If it is a directory, its node is the default for --node.
+    --archive. If it is a directory, the keys are written through its node, unless you pass --node.
     """
     if prefix == "":
         raise click.UsageError(
@@ -129,12 +185,25 @@ def revert(
         core = core_of(d if prefix is None else d.sub(prefix))
         plan = reverting(core, past)
         counts = core.run(plan.compare, timeout)
+        status = d.status()
+        keys = "all keys" if prefix is None else f"the keys under {prefix!r}"
+        target = f"{keys} of the cluster {status.cluster_id}, through {status.address or archive}"
+        _print_choice(past._state.source.name, when, past._state.describe(), target)
+        only_adds = _source_of_node() is ParameterSource.COMMANDLINE and not (counts.changed or counts.deleted)
+        if not (other_cluster or only_adds) and is_foreign(core, past, plan.revision):
+            raise Failure(
+                f"{past._state.source.name} belongs to another cluster than the node {status.address}, so nothing was "
+                f"written. It would add {counts.added:,} keys there, change {counts.changed:,} and delete "
+                f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
+            )
         if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:
             raise Failure(
                 f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
                 f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
             )
         if not dry_run:
+            if plan.differences:
+                click.echo(f"Hint: --at {plan.revision} is the state before this revert", err=True)
             try:
                 with progress("Writing") as show:
                     core.run(plan.write, timeout, show)
@@ -154,16 +223,31 @@ def revert(
     print_result(as_json, result, f"{done} to revision {past.revision}: {words}")
 
 
+def _print_choice(source: str, when: When, state: str, target: str) -> None:
+    asked = [("Time:", local_time(when.timestamp()))] if isinstance(when, dt.datetime) else []
+    print_fields([("Source:", source), *asked, ("State:", state), ("Target:", target)], err=True)
+
+
+def _source_of_node() -> ParameterSource | None:
+    return click.get_current_context().get_parameter_source("node")
+
+
 def _open(archive: str, node: str, timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
-    """Open the dict of `--node` or, if that was not given, of the directory that is the archive."""
-    if click.get_current_context().get_parameter_source("node") is ParameterSource.DEFAULT:
-        path = expand_home(archive)
-        if (address := directory.member_of(path)) == NO_NETWORK:
-            try:
-                return ReplicatedDict(path, timeout=timeout, options=_KEEP_SNAPSHOTS)
-            except directory.InUseError:
-                return _attach(path, timeout)
-        node = address or node
+    """Open the dict of `--node` or, if that was not typed, of the directory that is the archive. `REPLIDICT_NODE` may
+    have been exported for another cluster, so it counts only if the directory's node can't be reached."""
+    path = expand_home(archive)
+    address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
+    if address == NO_NETWORK:
+        try:
+            return ReplicatedDict(path, timeout=timeout, options=_KEEP_SNAPSHOTS)
+        except directory.InUseError:
+            return _attach(path, timeout)
+    if address is not None:
+        try:
+            return connect_without_copy([address], timeout, protection)
+        except UnreachableError:
+            if _source_of_node() is ParameterSource.DEFAULT:
+                raise
     return connect_without_copy(nodes_of(node), timeout, protection)
 
 
@@ -186,9 +270,9 @@ def _list(differences: list[Deviation]) -> None:
 
 
 @click.command()
-@click.argument("archive", type=_location)
+@click.argument("archive", type=archive_location)
 @click.argument("data", type=PATH)
-@click.option("--at", "when", type=_moment, metavar="WHEN", help=_AT)
+@click.option("--at", "when", type=parse_moment, metavar="WHEN", help=_AT)
 @click.option("--address", metavar="HOST:PORT", help="Address of the new node.  [default: no network]")
 @as_json_option
 def restore(archive: str, data: Path, when: When, address: str | None, as_json: bool) -> None:
@@ -200,8 +284,10 @@ def restore(archive: str, data: Path, when: When, address: str | None, as_json: 
     check_is_file(archive)
     own = NO_NETWORK if address is None else member_of(address)
     with progress("Restoring") as show:
-        revision = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)
+        restored = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)
     result = {"done": True, "path": str(data), "address": address}
-    if when is not None or backup_at(archive) is None:
-        click.echo(f"Restored revision {revision}.", err=True)
+    target = f"{data.absolute()}, {describe_address(own)}"
+    _print_choice(restored.source, when, restored.description, target)
+    if when is None and (uploaded := noted_archive(expand_home(archive))):
+        click.echo(f"Hint: its cluster's archive may be newer: `replidict inspect {for_shell(uploaded)}`", err=True)
     print_result(as_json, result, f"{data} is the first node of a new cluster.")

@@ -320,6 +320,11 @@ class DictCopy(ABC):
         return min((each for each in (row.deadline, of_lease) if each is not None), default=None)
 
     @property
+    def origin(self) -> str:
+        """The part of the cluster's identity that `restore` and `recover` keep. Empty if this copy doesn't have it."""
+        return self.machine.system_rows.get("identity", b"").decode()
+
+    @property
     def known_series(self) -> Collection[str]:
         """The prefixes of streams and queues that are known to exist."""
         return self.machine.coordination.queues.series

@@ -13,6 +13,8 @@ Rules:
    The other members fill the gap from their local history, one after the other.
 5. Only a worker thread touches the archive. Nothing waits for it, except `finish`, and that only for a few seconds.
 6. If a request hangs, its worker is left behind, and a new one connects afresh. A late answer does no harm.
+7. An archive that can't be listed, or has lost a file, counts as being behind, even if the dict is idle.
+8. `finish` also checks and prunes the archive, because a program may never run for long enough otherwise.
 """
 
 from __future__ import annotations
@@ -85,8 +87,9 @@ class Archiving(HelperThread):
         self._upload_at, self._fill_at, self._lag_logged_at = -inf, inf, -inf
         self._problem: str | None = None  # why the last job has failed
         self._archived = self._gap = self._needs_log_after = 0  # as in `Archived`
-        self._uploaded = self._gap_tried = 0  # written by the worker
+        self._gap_tried = 0  # written by the worker
         self._finished: Latch | None = None
+        self._has_begun_last_job = False
         self._row_changes = 0
         self._opened_at = self._looked_at = clock()
         self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
@@ -97,6 +100,7 @@ class Archiving(HelperThread):
 
     def _new_worker(self) -> None:
         self._uploader = self._new_uploader()
+        self._doubts = 0  # how many of the uploader's doubts have been noted
         self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
         self._worker = OwnThread(partial(_work, self._jobs), f"{OWN_THREADS}upload")
         self._job: Call[None] | None = None
@@ -122,7 +126,14 @@ class Archiving(HelperThread):
         self._wakes.put(None)
         if self._stopping.is_set or finished.wait(FINISH_WITHIN):
             return
-        self._report_unfinished(f"the upload has not ended within {FINISH_WITHIN:g} s")
+        if self.lag():
+            self._report_unfinished(f"the upload has not ended within {FINISH_WITHIN:g} s")
+        else:
+            logger.warning(
+                "%s: has uploaded every change, but could not also check and prune the archive %s within %g s. If this "
+                "happens every time, keep the dict open for longer now and then",
+                self._node.engine.address, self._uploader, FINISH_WITHIN,
+            )  # fmt: skip
 
     def _report_unfinished(self, why: str) -> None:
         logger.warning(
@@ -155,6 +166,11 @@ class Archiving(HelperThread):
         if (changes := self._changes()) != self._seen:
             since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._looked_at
             self._pending.append(_Pending(state.last_applied, since))
+        if (doubts := self._uploader.doubts) != self._doubts:
+            self._doubts = doubts
+            self._archived = 0
+            if not self._pending:
+                self._pending.append(_Pending(state.last_applied, now))
         self._seen, self._looked_at = changes, now
         is_closing, is_next = self._finished is not None, now >= self._opened_at + self._quiet
         is_next |= is_closing
@@ -166,7 +182,7 @@ class Archiving(HelperThread):
                     is_next &= not peer.connected
                 else:
                     is_next &= peer.address != state.leader and peer.address > state.address
-        self._archived = max(self._archived, self._uploaded)
+        self._archived = max(self._archived, self._uploader.reached)
         self._needs_log_after = max(self._needs_log_after, self._uploader.needs_log_after)
         while self._pending and self._pending[0].until <= self._archived:
             self._pending.popleft()
@@ -207,20 +223,29 @@ class Archiving(HelperThread):
         if finished is not None and not finished.is_set:
             if has_failed and self._pending:
                 self._report_unfinished(str(self._problem))
-            if has_failed or not (view.may_upload and self._pending):
+            is_done = self._has_begun_last_job and self._job is None and not self._pending
+            if has_failed or is_done or not view.may_upload:
                 finished.set()
-            else:
-                self._upload_at = -inf
-        if self._job is None and (job := self._next_job(view)) is not None:
-            self._job = Call(job, partial(self._wakes.put, None))
-            self._jobs.put(self._job)
+            elif self._job is None:
+                if not self._has_begun_last_job:
+                    self._uploader.tidy_at = -inf
+                self._has_begun_last_job = True
+                upload = partial(self._upload, self._uploader, view.applied)
+                self._begin_job(upload if self._pending else self._uploader.tidy)
+        elif self._job is None and (job := self._next_job(view)) is not None:
+            self._begin_job(job)
+
+    def _begin_job(self, job: Callable[[], None]) -> None:
+        self._job = Call(job, partial(self._wakes.put, None))
+        self._jobs.put(self._job)
 
     def _give_up(self) -> None:
-        """Rule 6."""
+        """Leave a hanging worker behind, and start a new one (rule 6)."""
         self._uploader.stop()
         self._jobs.put(None)
         self._new_worker()
         self._worker.start()
+        self._uploader.doubts += 1
         self._give_up_after *= 2
         self._note_problem("a request got no answer")
 
@@ -281,11 +306,10 @@ class Archiving(HelperThread):
 
     def _upload(self, uploader: Uploader, index: int) -> None:
         try:
-            uploader.upload(index, in_a_hurry=self._finished is not None)
-            self._uploaded = max(self._uploaded, index)
+            uploader.upload(index)
         finally:
             # If the archive is slow or full, there is always another upload to make, and it must still be pruned.
-            if self._finished is None and clock() >= uploader.tidy_at:
+            if clock() >= uploader.tidy_at:
                 uploader.tidy()
 
     def _fill(self, uploader: Uploader, gap: int) -> None:

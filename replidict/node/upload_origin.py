@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 
 from typing_extensions import override
@@ -25,22 +26,27 @@ UPLOADING = "uploading-"
 class NodeOrigin(UploadOrigin):
     """A node, as seen from the thread that uploads."""
 
-    def __init__(self, node: RaftNode, history: LocalHistory, backups: Backups, directory: Path) -> None:
+    def __init__(self, node: RaftNode, history: LocalHistory, backups: Backups, directory: Path, advice: str) -> None:
         """`directory` is the node's. If a process was killed while it uploaded a snapshot, this removes the file."""
         self._node, self._history, self._backups, self._directory = node, history, backups, directory
+        self.restore_advice = advice
         for left in directory.glob(f"{UPLOADING}*"):
             remove(left)
 
     @override
     def facts(self) -> NodeFacts:
         node, machine = self._node, self._node.machine
-        identity = machine.system_rows.get("identity", b"").decode()
-        return NodeFacts(identity, node.store.identity.cluster_id, machine.applied_index, machine.revision)
+        return NodeFacts(node.origin, node.store.identity.cluster_id, machine.applied_index, machine.revision)
 
     @override
     def replays_from_start(self) -> bool:
         """`restore` and `recover` raise the revision without a log entry, to a number that is made from the time."""
         return self._node.machine.revision < 2**40
+
+    @override
+    def recovered_up_to(self) -> float:
+        recovered = self._node.store.recovered
+        return inf if recovered is None else recovered.last_index - 2  # `recover` appends two entries
 
     @override
     def snapshot_bytes(self) -> int:

@@ -8,6 +8,7 @@ Rules:
    priority, delay, attempts and name.
 3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
    command is small, so that it holds up no other write.
+4. The present values are read a few at a time and not kept, so that only the earlier state has to fit into memory.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import NamedTuple
 
 from replidict.copy.calls import Prepared
 from replidict.copy.effects import Row
-from replidict.copy.queries import Find
+from replidict.copy.queries import Count, Find, Pairs, pack_text
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
@@ -26,6 +27,7 @@ from replidict.machine.access.work import weight_of
 from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
+from replidict.machine.queues import DIGITS
 from replidict.machine.state_machine import StateMachine
 from replidict.operations.answers import asking
 from replidict.operations.keyspace import Keyspace
@@ -35,6 +37,11 @@ from replidict.runtime.cancellation import give_up_if_cancelled
 
 KEYS_AT_ONCE, BYTES_AT_ONCE = 1000, 256 * 1024
 """The limits of one command."""
+
+READ_BYTES, UNKNOWN_BYTES = 2 * 1024 * 1024, 64 * 1024
+"""About how many bytes of values are read at a time, and the least size assumed for a value that has changed."""
+
+COUNT_TRIES = 5
 
 SLACK_MS = 2000
 """Deadlines that are this close count as equal. One that `revert` has written is late by the duration of that write."""
@@ -55,22 +62,16 @@ class Reverted(NamedTuple):
 
 
 class Deviation(NamedTuple):
-    """A key that differs: what it was, and what it is. None stands for a key that is absent."""
+    """A key that differs."""
 
+    key: bytes
+    """The encoded full key."""
     then: Item | None
-    now: Row | None
-
-    @property
-    def key(self) -> bytes:
-        """The encoded full key."""
-        item = self.then or self.now
-        assert item is not None
-        return item.key
-
-    @property
-    def shrinks(self) -> bool:
-        """Whether the key gets a smaller value."""
-        return self.then is not None and self.now is not None and len(self.then.value) < len(self.now.value)
+    """What to write, or None to delete the key."""
+    now: int | None
+    """The key's present revision, or None if it is absent."""
+    shrinks: bool = False
+    """Whether the key gets a smaller value."""
 
 
 class Reverting:
@@ -80,31 +81,74 @@ class Reverting:
         """`past_now` returns the present time on the clock of `past`, in milliseconds."""
         self._keyspace, self._past, self._past_now = keyspace, past, past_now
         self.differences: list[Deviation] = []
+        self.revision = 0
+        """The dict's revision when the comparison began."""
 
     def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
         """Find the keys that differ."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
-        prefix, leases = self._keyspace.prefix, self._past.coordination.leases
-        rows = (yield from asking(waiter, self._keyspace.query_for_all(), seconds, linearizable=True)).rows
-        present: dict[Hashable, Row] = dict(zip(canonical_keys([row.key for row in rows]), rows, strict=True))
+        prefix, after = self._keyspace.prefix, None
+        self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
+        unseen = {
+            key: item
+            for key, item in self._past.items.items()
+            if not prefix or (type(key) is str and key.startswith(prefix))
+        }
+        while True:
+            page = Pairs(pack_text(prefix), after, KEYS_AT_ONCE, values=False)
+            rows = (yield from asking(waiter, page, seconds)).rows
+            yield from self._compare_rows(waiter, rows, unseen, seconds)
+            if len(rows) < KEYS_AT_ONCE:
+                break
+            after = pack_text(str(canonical_key(rows[-1].key)))
+        if not prefix:
+            yield from self._compare_rows(waiter, (yield from _rows_of_other_keys(waiter, seconds)), unseen, seconds)
+        now, found = self._past_now(), self.differences
+        found += (Deviation(item.key, item, None) for item in unseen.values() if self._can_come_back(item, now))
+        found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
+        added, deleted = sum(each.now is None for each in found), sum(each.then is None for each in found)
+        return Reverted(added, len(found) - added - deleted, deleted)
+
+    def _compare_rows(
+        self, waiter: Waiter, rows: list[Row], unseen: dict[Hashable, Item], seconds: float
+    ) -> Steps[None]:
+        """Compare present keys, whose rows have no values, and remove them from `unseen`."""
+        give_up_if_cancelled()
+        keys: list[bytes] = []
+        size = 0
+        for key, row in zip(canonical_keys([row.key for row in rows]), rows, strict=True):
+            if (item := unseen.get(key)) is not None:
+                keys.append(row.key)
+                least = READ_BYTES // KEYS_AT_ONCE if row.revision == item.revision else UNKNOWN_BYTES
+                size += max(len(item.value), least * weight_of(row.key))
+            elif row.lease is None:
+                self.differences.append(Deviation(row.key, None, row.revision))
+            if keys and (size >= READ_BYTES or row is rows[-1]):
+                yield from self._compare_values(waiter, keys, unseen, seconds)
+                keys, size = [], 0
+
+    def _compare_values(
+        self, waiter: Waiter, keys: list[bytes], unseen: dict[Hashable, Item], seconds: float
+    ) -> Steps[None]:
+        rows = (yield from asking(waiter, Find(keys), seconds)).rows
         now = self._past_now()  # both clocks are read at one moment, however long the query took
-        writes, deletes, ahead = [], [], waiter.copy.cluster_clock.now() - now
-        for key, item in self._past.items.items():
-            if prefix and not (type(key) is str and key.startswith(prefix)):
+        ahead = waiter.copy.cluster_clock.now() - now
+        for row in rows:
+            item = unseen.pop(canonical_key(row.key))
+            if row.lease is not None:
                 continue
-            row, expiring = present.pop(key, None), leases.expiring.get(item.position)
-            if row is not None and row.lease is not None:
-                continue
-            deadline = None if expiring is None else leases.deadline(item.position)
-            if expiring is not None and (expiring.lease is not None or (deadline or 0) <= now):
-                if row is not None and not _same_value(item, row):
-                    deletes.append(Deviation(None, row))
-            elif row is None or not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
-                writes.append(Deviation(item, row))
-        deletes += [Deviation(None, row) for row in present.values() if row.lease is None]
-        self.differences = deletes + sorted(writes, key=lambda each: not each.shrinks)
-        added = sum(each.now is None for each in writes)
-        return Reverted(added, len(writes) - added, len(deletes))
+            deadline = self._past.coordination.leases.deadline(item.position)
+            if not self._can_come_back(item, now):
+                if not _same_value(item, row):
+                    self.differences.append(Deviation(row.key, None, row.revision))
+            elif not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
+                self.differences.append(Deviation(item.key, item, row.revision, len(item.value) < len(row.value)))
+
+    def _can_come_back(self, item: Item, now: int) -> bool:
+        """Whether an earlier key had no lease, and would not have expired by `now` (rule 2)."""
+        leases = self._past.coordination.leases
+        expiring = leases.expiring.get(item.position)
+        return expiring is None or (expiring.lease is None and (leases.deadline(item.position) or 0) > now)
 
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
@@ -137,11 +181,14 @@ class Reverting:
             yield part, size
 
     def _write_part(self, waiter: Waiter, part: list[Deviation], size: int, seconds: float) -> Steps[None]:
-        checks = [(each.key, None if each.now is None else each.now.revision) for each in part]
+        checks = [(each.key, each.now) for each in part]
+        series = self._past.coordination.queues.series
+        written = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
+        for prefix in dict.fromkeys(key[:-DIGITS] for key in written if type(key) is str):
+            if prefix in series:  # the stream or queue may have been destroyed since
+                yield from adopting(waiter, prefix, series[prefix].jobs, seconds)
         while part:
             writes = [write for each in part for write in self._writes(each)]
-            for prefix in dict.fromkeys(write.prefix for write in writes if isinstance(write, cmd.ImportJob)):
-                yield from adopting(waiter, prefix, True, seconds)
             changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)
             if not isinstance(changed, list):
                 return
@@ -165,6 +212,19 @@ class Reverting:
             yield cmd.ImportJob(
                 job.prefix, job.number, job.priority, rest_ms, job.attempts, job.failed, job.unique, job.error
             )
+
+
+def _rows_of_other_keys(waiter: Waiter, seconds: float) -> Steps[list[Row]]:
+    """Return the keys that are not strings, without values. No query has pages of those, so all keys have to be listed,
+    unless counting shows that there are none."""
+    for _ in range(COUNT_TRIES):
+        before = yield from asking(waiter, Find([]), seconds)
+        strings = yield from asking(waiter, Count(b""), seconds)
+        after = yield from asking(waiter, Find([]), seconds)
+        if before.revision == after.revision and strings.count == after.count:
+            return []
+    rows = (yield from asking(waiter, Pairs(None, values=False), seconds)).rows
+    return [row for row in rows if type(canonical_key(row.key)) is not str]
 
 
 def _same_value(item: Item, row: Row) -> bool:

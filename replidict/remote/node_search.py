@@ -191,7 +191,7 @@ class NodeSearch:
         if connection.is_refused_by(self.identity):
             why = str(error).removeprefix("it refuses this process: ")
             raise AccessDenied(f"the node {host.address} refuses this process: {why}") from None
-        return StorageError(RESTORED) if connection.is_refused_by(origin_of(self.identity)) else ReplidictError(FOREIGN)
+        return StorageError(RESTORED) if connection.is_refused_by(self.origin) else ReplidictError(FOREIGN)
 
     def _resolve(self, now: float) -> None:
         """Bring the list of hosts up to date. A name keeps its old targets until a lookup succeeds."""
@@ -232,6 +232,11 @@ class NodeSearch:
         _end_attempt(host)
         host.failure, host.tried_at, host.retry_at = error, now, now + RETRY_PAUSE
         self._attempt_at = -inf
+
+    @property
+    def origin(self) -> str:
+        """The part of the cluster's identity that `restore` and `recover` keep."""
+        return origin_of(self.identity)
 
     def on_accepted(self, host: Host, identity: str) -> None:
         """Forget all failures, because a node of the cluster with this identity has accepted this process."""

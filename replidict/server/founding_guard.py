@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from math import inf
 
-from replidict.archive.parts import parts_of, restore_advice
+from replidict.archive.parts import parts_of
 from replidict.archive.places import ArchivePlace
 from replidict.errors import StorageError
 from replidict.runtime.cancellation import give_up_if_cancelled
@@ -22,7 +22,9 @@ POLL_INTERVAL = 0.1
 class FoundingGuard:
     """Looks at an archive in a thread, because it may hang."""
 
-    def __init__(self, archive: ArchivePlace) -> None:
+    def __init__(self, archive: ArchivePlace, advice: str) -> None:
+        """`advice` says how to restore the archive."""
+        self._advice = advice
         self._archive = archive
         self._look: CallInThread[str | None] | None = None
         self._began, self._patience = -inf, PATIENCE
@@ -39,7 +41,7 @@ class FoundingGuard:
             has_data = bool(parts_of(self._archive))
         except OSError as error:
             return self._unreadable(error)
-        return f"the archive {self._archive} has data. {restore_advice(self._archive)}" if has_data else None
+        return f"the archive {self._archive} has data. {self._advice}" if has_data else None
 
     def _begin(self) -> CallInThread[str | None]:
         return CallInThread(self._read, f"{OWN_THREADS}look at the archive")

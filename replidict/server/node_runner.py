@@ -20,6 +20,8 @@ from pathlib import Path
 from pysyncobj.node import Node as NodeName
 from typing_extensions import override
 
+from replidict.archive.node_files import note_archive
+from replidict.archive.parts import restore_advice
 from replidict.archive.stamps import Stamper
 from replidict.archive.upload import Uploader
 from replidict.archive.urls import place_at
@@ -198,9 +200,12 @@ class NodeRunner(ThreadRunner):
             self._helpers.append(self._automatic)
             self._archiving = guard = None
             if settings.archive is not None:
-                self._archiving = Archiving(self.node, self.history, partial(self._new_uploader, settings.archive))
+                note_archive(directory.path, settings.archive)
+                advice = restore_advice(settings.archive, directory.path, settings.address)
+                new_uploader = partial(self._new_uploader, settings.archive, advice)
+                self._archiving = Archiving(self.node, self.history, new_uploader)
                 self._helpers.append(self._archiving)
-                guard = FoundingGuard(place_at(settings.archive))
+                guard = FoundingGuard(place_at(settings.archive), advice)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if (listed := settings.discover) is not None:
@@ -343,8 +348,8 @@ class NodeRunner(ThreadRunner):
         if self._attached is not None:
             self._attached.await_ended_leases(seconds)
 
-    def _new_uploader(self, archive: str) -> Uploader:
-        origin = NodeOrigin(self.node, self.history, self.backups, self.path)
+    def _new_uploader(self, archive: str, advice: str) -> Uploader:
+        origin = NodeOrigin(self.node, self.history, self.backups, self.path, advice)
         return Uploader(place_at(archive), origin, self.node.engine.state.options)
 
     @override
@@ -594,5 +599,6 @@ def _found(directory: Directory, settings: NodeSettings) -> InitialState:
             "give join= again, or, to found a cluster instead, an empty directory"
         )
     if settings.archive is not None and len(settings.founders) == 1:
-        FoundingGuard(place_at(settings.archive)).check(directory.path, settings.timeout)
+        advice = restore_advice(settings.archive, directory.path, settings.address)
+        FoundingGuard(place_at(settings.archive), advice).check(directory.path, settings.timeout)
     return founded_by(settings.founders)

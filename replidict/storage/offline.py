@@ -9,7 +9,7 @@ import sqlite3
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -108,6 +108,12 @@ class Inspected:
     joined_at: int
     """How long the log was when this node joined, or 0 if that is not known."""
 
+    last_revision: int
+    """The revision after the last entry in the log, as far as the log can be applied."""
+
+    origin: str
+    """The part of the cluster's identity that `restore` and `recover` keep, or an empty string."""
+
     @property
     def lacks_data(self) -> bool:
         """Whether the node stopped before it had received what its cluster had when it joined."""
@@ -192,6 +198,13 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             level = _level(db, committed)
             machine = StateMachine(DEFAULT_CODEC)
             damage = damage or _damage(db, file, mark, machine)
+            digest = machine.digested[1] or None
+            if damage is None:
+                with suppress(StorageError):  # an entry of release 0.1.0 may need the program's codec
+                    for index, _, command, *_ in log_rows(db, number, machine.applied_index + 1, last_index):
+                        machine.apply(index, command)
+                    machine.take_changes()
+            machine.items.clear()  # `recover` reads more disks before the next garbage collection
             why = read_note(diverged) if diverged.exists() else ""
             refused_copy = why if directory.is_about_copy(why) else None
             damage = damage or (None if refused_copy else why or None)
@@ -202,9 +215,10 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     return Inspected(
         path, identity, metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
         first, last_index, last_term, committed, entries,
-        written, sizes[0], sizes[1], level, machine.digested[1] or None, damage, refused_copy, addresses,
+        written, sizes[0], sizes[1], level, digest, damage, refused_copy, addresses,
         read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
         metadata.get("recovered"), metadata.get("joined_at", 0),
+        machine.revision, machine.system_rows.get("identity", b"").decode(),
     )  # fmt: skip
 
 

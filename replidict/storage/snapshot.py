@@ -339,12 +339,15 @@ def _skip_numbers(db: sqlite3.Connection) -> int:
     return len(system_rows | changed)
 
 
+def node_files_in(path: Path) -> list[str]:
+    """Return the files in a directory that belong to a node, or that a node has left behind."""
+    names = (FILE_NAME, f"{FILE_NAME}-wal", "mark", "joining", "snapshots")
+    return sorted(name for name in names if (path / name).exists())
+
+
 def refuse_a_node(path: Path) -> None:
     """Raise `StorageError` if the directory contains a node, or files that a node has left behind."""
-    present = sorted(
-        name for name in (FILE_NAME, f"{FILE_NAME}-wal", "mark", "joining", "snapshots") if (path / name).exists()
-    )
-    if present:
+    if present := node_files_in(path):
         raise StorageError(
             f"{path} holds a node, or what is left of one ({', '.join(present)}): give an empty directory, or move "
             "that one away"

@@ -226,3 +226,30 @@ def test_a_time_before_a_backup_is_not_blamed_on_the_feature_level(d, tmp_path):
     d.backup(tmp_path / "backup")
     with pytest.raises(HistoryLost, match=r"the state at 2000-01-01 00:00:00\+00:00\. It has"):
         Archive(tmp_path / "backup").at(dt.datetime(2000, 1, 1, tzinfo=dt.UTC))
+
+
+def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
+    """No answer has all of them, and keys that are not strings are compared too."""
+    d.update({f"k{number}": bytes(1000) for number in range(2500)} | {1: "one", (2,): "two"})
+    past, sizes = now(), []
+    d.update({"k0": 0, "k999": 0, 1: 0, b"new": 0})
+    del d["k2000"], d[2,]
+
+    def measuring(*arguments, **how):
+        answer = yield from asking(*arguments, **how)
+        sizes.append(sum(len(row.value) for row in answer.rows))
+        return answer
+
+    monkeypatch.setattr("replidict.operations.revert.asking", measuring)
+    assert d.revert(past) == (2, 3, 1) and dict(d) == past and max(sizes) < 1_100_000
+
+
+def test_a_program_may_revert_to_the_state_of_another_cluster(d, now, tmp_path, caplog):
+    """It is warned if that costs keys."""
+    d["mine"] = 1
+    past = now()
+    with ReplicatedDict(tmp_path / "other", options=QUICK) as other:
+        for each in (d, other):
+            each["new"] = 2
+            each.revert(past)
+            assert dict(each) == {"mine": 1} and ("another cluster" in caplog.text) == (each is other)

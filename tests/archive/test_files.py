@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from replidict import StorageError
-from replidict.archive.files import encode_segment, listing, read_segment, snapshot_name
+from replidict.archive.files import Owner, encode_segment, listing, read_segment, snapshot_name
 from replidict.archive.places import Folder
 from replidict.archive.stamps import Stamp, Stamper, stamp_of, stamped
 from replidict.machine import commands as cmd
@@ -22,7 +22,7 @@ def test_names_say_what_files_cover(tmp_path, compress):
     """A listing finds segments and snapshots in any subfolder, and ignores other files."""
     place = Folder(tmp_path / "new")
     assert place.names() == []
-    name, content = encode_segment(ENTRIES, compress=compress)
+    name, content = encode_segment(ENTRIES, Owner("a", "1") if compress else None)
     place.write(f"day/{name}", content)
     place.write(snapshot_name(4, 2, 1_700_000_000.9), b"")
     place.write("notes.txt", b"")

@@ -246,10 +246,10 @@ def test_a_file_that_vanishes_during_a_read(path, monkeypatch):
     """The read begins again, because pruning and merging delete files all the time."""
     read = sources.read_segment
 
-    def after_renaming(place, file):
+    def after_renaming(*arguments):
         if "-merged" not in (first := segments(path)[0]).name:
             first.rename(first.with_stem(f"{first.stem}-merged"))
-        return read(place, file)
+        return read(*arguments)
 
     monkeypatch.setattr(sources, "read_segment", after_renaming)
     assert Archive(path).at(30)["k"] == 30

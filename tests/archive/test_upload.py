@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import count
 from types import SimpleNamespace
 
@@ -19,6 +19,7 @@ from replidict.archive.upload import NodeFacts, Uploader
 from replidict.protocol.peer_messages import Entry
 
 HOUR = 3600
+SNAPSHOT = bytes(4096)
 
 
 class Memory:
@@ -36,15 +37,22 @@ class Memory:
         if self.requests.total() == self.shared.fails_at:
             raise OSError("unreachable")
 
-    def names(self):
+    def sizes(self):
         self._request("list")
-        return [name.removeprefix(self._prefix) for name in self.files if name.startswith(self._prefix)]
+        return {
+            name.removeprefix(self._prefix): len(data)
+            for name, data in self.files.items()
+            if name.startswith(self._prefix)
+        }
 
     def folders(self):
-        return list({name.partition("/")[0] for name in self.names()})
+        return list({name.partition("/")[0] for name in self.sizes()})
 
     def read(self, name):
         return self.files[self._prefix + name]
+
+    def local(self, name):
+        return nullcontext(SimpleNamespace(stat=lambda: SimpleNamespace(st_size=len(self.read(name)))))
 
     def written_at(self, name):
         return self.shared.times[self._prefix + name]
@@ -65,6 +73,8 @@ class Memory:
 
 class Node:
     """A node that has the entries after `oldest`, and has applied all but the last `behind`."""
+
+    restore_advice = "replidict restore memory"
 
     def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
         self.identity, self.cluster_id, self.revision = identity, cluster_id, revision
@@ -88,6 +98,9 @@ class Node:
     def replays_from_start(self):
         return not self.revision
 
+    def recovered_up_to(self):
+        return len(self.log)
+
     def snapshot_bytes(self):
         return 0
 
@@ -104,7 +117,7 @@ class Node:
     def snapshot(self):
         if not self.has_room:
             raise ReplidictError("the disk is full")
-        yield SimpleNamespace(index=len(self.log), revision=self.revision, path=b"snapshot", size=8)
+        yield SimpleNamespace(index=len(self.log), revision=self.revision, path=SNAPSHOT, size=len(SNAPSHOT))
 
 
 def restorable(archive, node):
@@ -226,7 +239,7 @@ def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monk
     assert restorable(archive, node) == between(1, 10) and "gets no new snapshot for now" in caplog.text
     node.has_room = True
     node.uploader(archive).upload(node.write())
-    assert b"snapshot" in archive.files.values()
+    assert SNAPSHOT in archive.files.values()
 
 
 def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, monkeypatch):
@@ -330,3 +343,34 @@ def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_si
     for _ in range(2):
         node.uploader(archive).upload(node.write(written_since))
     assert len(archive.folders()) == 2 and restorable(archive, node) == between(3 + written_since, len(node.log))
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("length", [0, 30])
+@pytest.mark.parametrize("damaged", range(3))
+def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
+    """It may be the snapshot or a segment. Until it is replaced, the archive doesn't count as up to date."""
+    node.revision, uploader = 10**15, node.uploader(archive)
+    for _ in range(3):
+        uploader.upload(node.write())
+    name = sorted(archive.files)[damaged]
+    archive.files[name] = cut = archive.files[name][:length]
+    uploader = node.uploader(archive) if is_restarted else uploader
+    node.has_room = False
+    with pytest.raises(ReplidictError):
+        uploader.tidy()
+    assert uploader.reached == 0 and name in archive.files
+    node.has_room = True
+    uploader.tidy()
+    assert uploader.reached == restorable(archive, node)[-1] == 3 and cut not in archive.files.values()
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
+    """Each run uploads one segment, and knows nothing of the earlier runs."""
+    for _ in range(200):
+        node.oldest = 0 if has_history else len(node.log)
+        uploader = node.uploader(archive)
+        uploader.upload(node.write(seconds=60))
+        uploader.tidy()
+    assert restorable(archive, node) == between(1, 200) and len(archive.files) < upload.MERGE_AFTER + 5

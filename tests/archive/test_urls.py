@@ -5,14 +5,18 @@ from __future__ import annotations
 import sys
 import traceback
 import uuid
+from urllib.parse import urlsplit
 
 import fsspec
+import paramiko
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from replidict import StorageError
+from replidict import Archive, StorageError
 from replidict.archive.files import listing
-from replidict.archive.urls import place_at, shown, upload_location
+from replidict.archive.urls import place_at, shown, upload_location, without_credentials
+from tests.support.archives import sftp_server
+from tests.support.clusters import wait_until
 from tests.support.concurrency import run
 
 SEGMENT = "000000000001-000000000002-20260101T000000Z.log"
@@ -42,16 +46,23 @@ class Broken(MemoryFileSystem):
 fsspec.register_implementation("broken", Broken, clobber=True)
 
 
-@pytest.mark.parametrize("form", ["{folder}", "file://{folder}", "local://{folder}", "memory://{name}/dict/"])
-def test_every_kind_of_place_keeps_files(tmp_path, form):
+@pytest.fixture
+def sftp(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with sftp_server(tmp_path) as server:
+        yield server
+
+
+@pytest.mark.parametrize("form", ["{folder}", "file://{folder}", "local://{folder}", "memory://{name}/dict/", "{sftp}"])
+def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
     """A reader sees at once what another has written or removed."""
-    location = form.format(folder=(tmp_path / "archive").as_posix(), name=uuid.uuid4().hex)
+    location = form.format(folder=(tmp_path / "archive").as_posix(), name=uuid.uuid4().hex, sftp=sftp[0])
     writer, reader = place_at(location), place_at(location)
     assert (reader.names(), reader.folders()) == ([], [])
     (tmp_path / "file").write_bytes(b"copied")
     writer.sub("part").write("a", b"written")
     writer.sub("part").write("b", tmp_path / "file")
-    assert (sorted(reader.names()), reader.folders()) == (["part/a", "part/b"], ["part"])
+    assert (reader.sizes(), reader.folders()) == ({"part/a": 7, "part/b": 6}, ["part"])
     with reader.sub("part").local("b") as path:
         assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
     assert reader.written_at("part/a") <= reader.written_at("part/b")
@@ -132,3 +143,39 @@ def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
     with pytest.raises(ValueError, match=r"archive|protocol") as caught:
         upload_location(archive, "node")
     assert "hunter2" not in str(caught.value)
+
+
+def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
+    """What is not secret stays in the URL that a node notes in its directory."""
+    url = "broken://host/dict?timeout=2.5&block_size=4096&anon=False&password=123456"
+    with pytest.raises(OSError, match=r"'timeout': 2.5, 'block_size': 4096, 'anon': False, 'password': '\*\*\*'"):
+        place_at(url).read("a")
+    assert without_credentials(url) == url.removesuffix("&password=123456")
+
+
+def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
+    """The server may end a connection, refuse a password or a write, or show another key than `known_hosts` has."""
+    url, sessions = sftp
+    place = place_at(url)
+    place.write("a", b"1")
+    assert (tmp_path / "dict").stat().st_mode & 0o077 == 0
+    sessions[0].close()
+    wait_until(lambda: not place._system._opened[0].is_connected(), "the client has noticed")
+    assert place.read("a") == b"1"
+    with pytest.raises(OSError):
+        place.sub("folder").write("a", b"2")
+        place.write("folder", b"2")
+    with pytest.raises(OSError, match="Authentication"):
+        place_at(url.replace("word", "")).names()
+    (tmp_path / ".ssh").mkdir()
+    key = paramiko.ECDSAKey.generate()
+    (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{urlsplit(url).port} {key.get_name()} {key.get_base64()}")
+    with pytest.raises(OSError, match="does not match"):
+        place.names()
+    wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
+
+
+def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
+    """paramiko ends its connections at exit, which is when the last upload is made."""
+    run(f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1")
+    assert Archive(sftp[0]).at() == {"k": 1}

@@ -88,3 +88,43 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
             command = [sys.executable, "-c", LEFT_OPEN, str(tmp_path / "restored"), archive]
             done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120)
             assert done.returncode == 0 and "Unclosed client session" not in done.stderr, done.stderr
+
+
+S3_CLIENT = """
+import os, pathlib, sys, tracemalloc, pytest
+from replidict.archive import urls
+from replidict.archive.parts import restore_command
+
+place, folder = urls.place_at(sys.argv[1]), pathlib.Path(sys.argv[2])
+keys = pathlib.Path(os.environ["AWS_SHARED_CREDENTIALS_FILE"])
+
+def accept_only_the_new_key(request, **_):
+    if b"Credential=new/" not in request.headers["Authorization"]:
+        raise PermissionError("no such key")
+
+def list_with_key(key):
+    keys.write_text(f"[default]\\naws_access_key_id={key}\\naws_secret_access_key=dummy")
+    with place._system.opened() as (files, root):
+        files.s3.meta.events.register("before-send", accept_only_the_new_key)
+        files.ls("bucket")
+
+pytest.raises(OSError, list_with_key, "old")
+list_with_key("new")
+
+(folder / "large").write_bytes(bytes(6 * urls.CHUNK_BYTES))
+tracemalloc.start()
+place.write("large", folder / "large")
+with place.local("large") as copy:
+    assert tracemalloc.get_traced_memory()[1] < copy.stat().st_size == 6 * urls.CHUNK_BYTES
+assert sys.argv[1] in restore_command(sys.argv[1], folder, "localhost:1")
+"""
+
+
+def test_s3_gets_a_rotated_key_and_large_files_in_chunks(tmp_path):
+    """Neither an upload nor a download holds the whole file. An advised command keeps the URL's endpoint."""
+    with s3_server() as settings:
+        url = f"s3://bucket/dict?endpoint_url={settings['AWS_ENDPOINT_URL']}"
+        settings |= {"AWS_ACCESS_KEY_ID": "", "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}
+        command = [sys.executable, "-c", S3_CLIENT, url, str(tmp_path)]
+        done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr

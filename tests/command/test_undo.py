@@ -1,21 +1,25 @@
-"""The commands `history`, `revert` and `restore --at`."""
+"""The commands `history`, `revert` and `restore --at`, and what `inspect` and `recover` do with an archive."""
 
 import datetime as dt
 import json
-import time
+import os
+import re
+import shutil
 
 import pytest
 from click.testing import CliRunner
 
-from replidict import ReplicatedDict
+from replidict import Archive, ReplicatedDict, StorageError
 from replidict.command.main import main
-from replidict.command.undo import _moment
-from tests.support.clusters import QUICK, free_addresses
+from replidict.machine.commands import Configuration
+from tests.support.archives import sftp_server
+from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.command import run_advice, with_members
 
 
-def run(*arguments):
+def run(*arguments, **environment):
     """Run the command without `--node`."""
-    return CliRunner().invoke(main, [str(each) for each in arguments])
+    return CliRunner(env=environment).invoke(main, [str(each) for each in arguments])
 
 
 def test_one_command_undoes_a_wrong_clear(tmp_path):
@@ -63,19 +67,6 @@ def test_a_dict_without_a_network(tmp_path):
         assert (failed.exit_code, message in failed.stderr) == (status, True), failed.output
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("10m ago", 600), ("2 hours ago", 7200), ("1.5d ago", 129_600)])
-def test_a_time_ago(text, seconds):
-    """It counts from now."""
-    before, found, after = dt.datetime.now(dt.UTC), _moment(text), dt.datetime.now(dt.UTC)
-    assert before <= found + dt.timedelta(seconds=seconds) <= after
-
-
-def test_a_time_is_local_unless_it_has_an_offset():
-    """So the times that `history` prints can be pasted."""
-    assert _moment("2026-12-26 14:05").timestamp() == time.mktime((2026, 12, 26, 14, 5, 0, 0, 0, -1))
-    assert _moment("2026-12-26 14:05:00+00:00") == dt.datetime(2026, 12, 26, 14, 5, tzinfo=dt.UTC)
-
-
 def test_a_program_that_does_not_share_its_directory(tmp_path):
     """`revert` can't write through it, and says what to do instead."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
@@ -90,8 +81,133 @@ def test_a_time_after_the_end_of_the_archive(tmp_path):
         d["k"] = "old"
         d.backup(tmp_path / "backup")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new", address := free_addresses(1)[0])
-    later = (dt.datetime.now(dt.UTC) + dt.timedelta(hours=1)).isoformat()
     with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
         d["k"] = "good"
-        failed = run("revert", tmp_path / "backup", "--at", later, "--node", address, "--timeout", 120)
+        wait_until(lambda: Archive(tmp_path / "d").at(dt.datetime.now(dt.UTC)), "the second of the write is over")
+        failed = run("revert", tmp_path / "d", "--at", "now", "--node", address, "--timeout", 120)
         assert failed.exit_code == 1 and "--at 1 to go back that far" in failed.stderr and d["k"] == "good"
+
+
+def write(path, archive=None, address=None, **items):
+    """Run a program that sets these keys, or deletes those whose value is None."""
+    with ReplicatedDict(path, archive=archive, address=address, options=QUICK, timeout=120) as d:
+        for key, value in items.items():
+            d.pop(key) if value is None else d.set(key, value)
+
+
+def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
+    """An exported node doesn't replace that of the directory. Neither does a new cluster at the same address."""
+    address, other = free_addresses(2)
+    write(tmp_path / "gone", tmp_path / "archive", other, beta=1)
+    with (
+        ReplicatedDict(tmp_path / "flags", address=address, options=QUICK, timeout=120) as flags,
+        ReplicatedDict(tmp_path / "orders", address=other, options=QUICK, timeout=120) as orders,
+    ):
+        flags["beta"] = orders["order"] = 1
+        flags.clear()
+        at = ("--at", 1, "--timeout", 120)
+        done, cluster = run("revert", tmp_path / "flags", *at, REPLIDICT_NODE=other), flags.status().cluster_id
+        assert re.search(
+            rf"revision 1 of the cluster {cluster}, written at 20.*\n.*{cluster}, through {address}", done.stderr
+        )
+        assert flags.get("beta", linearizable=True) == 1
+        for source, *more in [["gone"], ["archive"], ["archive", "--dry-run"], ["flags", "--node", other]]:
+            arguments = ("revert", tmp_path / source, *at, *more)
+            refused = run(*arguments, REPLIDICT_NODE=other)
+            assert refused.exit_code == 1 and "another cluster" in refused.stderr and dict(orders) == {"order": 1}
+        done = run(*arguments, refused.stderr.split()[-1])
+        assert orders.get("order", linearizable=True) is None
+        run("revert", tmp_path / "orders", *re.search(r"Hint: (--at) (\d+)", done.stderr).groups(), "--timeout", 120)
+        assert orders.get("order", linearizable=True) == 1
+
+
+def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
+    """That goes for the folder above two archives, and for a segment or a snapshot that was copied into one."""
+    for name in "ab":
+        write(tmp_path / name, tmp_path / "archives" / name, k=name)
+    refused = run("restore", tmp_path / "archives", tmp_path / "new")
+    assert refused.exit_code == 5 and Archive(refused.stderr.split()[-1]).at() == {"k": "b"}
+    with ReplicatedDict(tmp_path / "b", archive=tmp_path / "archives/b", options=QUICK) as d:
+        d["k"] = "later"
+        made = d.backup(tmp_path / "backup")
+    snapshot = made.path.rename(tmp_path / f"{made.index:012d}-{made.revision:012d}-20260101T000000Z.db")
+    for files in [[snapshot], tmp_path.glob("archives/b/*/*.log")]:
+        copies = [shutil.copy(each, next(tmp_path.glob("archives/a/*"))) for each in files]
+        refused = run("restore", tmp_path / "archives/a", tmp_path / "new")
+        assert refused.exit_code == 5 and "belongs to another cluster" in refused.stderr
+        os.remove(copies[0])
+
+
+def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
+    """The restore is listed as a change, and the restored cluster can go back to a revision from before it."""
+    archive, [address] = tmp_path / "archive", free_addresses(1)
+    write(tmp_path / "old", archive, user_a=1, other=2)
+    write(tmp_path / "old", archive, user_a=None, user_b=3)
+    done = run("restore", archive, tmp_path / "new", "--at", 2, "--address", address)
+    assert re.search(rf"revision 2 of the cluster \w{{32}}, written at 20.*\n.*new, at {address}", done.stderr)
+    write(tmp_path / "new", archive, address)
+    listed = run("history", archive, "--prefix", "user")
+    changes = ["set user_a", "delete user_a", "set user_b", "set user_a", "delete user_b"]
+    assert [" ".join(line.split()[-2:]) for line in listed.stdout.splitlines()[1:]] == changes
+    lines = run("history", archive, "--prefix", "user", "--json").stdout.splitlines()
+    assert ["{kind} {key}".format(**json.loads(line)) for line in lines] == changes
+    with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
+        run("revert", archive, *listed.stderr.split()[1:3], "--node", address, "--timeout", 120)
+        d.barrier()
+        assert dict(d) == {"other": 2, "user_b": 3}
+
+
+@pytest.mark.parametrize(
+    "harm", [os.remove, lambda path: os.truncate(path, 0), lambda path: shutil.rmtree(path.parent)]
+)
+def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
+    """A segment is missing or empty, or all files are gone."""
+    for value in range(2):
+        write(tmp_path / "d", tmp_path / "archive", k=value)
+    done = run("inspect", tmp_path / "archive", "--json")
+    assert done.exit_code == 0 and json.loads(done.stdout).items() > {"revision": 2, "restorable": True}.items()
+    harm(min(tmp_path.glob("archive/*/*.log")))
+    assert run("inspect", tmp_path / "archive").exit_code == 5
+
+
+def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
+    """It advises a restore instead. If the operator insists, the node says where the lost writes are."""
+    archive, behind, [address] = tmp_path / "the archive", tmp_path / "it's behind", free_addresses(1)
+    write(tmp_path / "d", archive, address, early=1)
+    shutil.copytree(tmp_path / "d", behind)
+    write(tmp_path / "d", archive, address, late=2)
+    refused = run("recover", behind, "--yes")
+    assert refused.exit_code == 1 and re.search(r"State: +revision 1 of .*\n.*\nArchive: revision 2 of", refused.stdout)
+    run_advice(refused.stderr)
+    with ReplicatedDict(f"{behind}-restored", address=address, options=QUICK) as d:
+        assert dict(d) == {"early": 1, "late": 2}
+    assert "intact" in run_advice(run("restore", behind, tmp_path / "copy").stderr)
+    assert run("recover", tmp_path / "d", "--yes").exit_code == 0
+    assert run("recover", behind, "--yes", refused.stderr.split()[-1]).exit_code == 0
+    write(behind, archive, address, later=3)
+    wait_until(lambda: "that this cluster lacks" in caplog.text, "the node has warned")
+    assert Archive(re.search("revert or restore from (.*)", caplog.text)[1]).at()["late"] == 2
+
+
+def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
+    """Here, the archive is mounted elsewhere."""
+    addresses = free_addresses(3)
+    write(tmp_path / "d", tmp_path / "archive", addresses[0], k=1)
+    with_members(tmp_path / "d", Configuration(addresses, [], {}))
+    moved = (tmp_path / "archive").rename(tmp_path / "moved")
+    refused = run("recover", tmp_path / "d", "--yes")
+    assert refused.exit_code == 5 and "in --archive" in refused.stderr
+    assert run("recover", tmp_path / "d", "--yes", "--archive", moved).exit_code == 0
+
+
+def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
+    """It has the node's address, and takes a URL with a password from the environment."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    [address] = free_addresses(1)
+    with sftp_server(tmp_path) as (url, _):
+        write(tmp_path / "lost", tmp_path / "dict", address, k=1)
+        with pytest.raises(StorageError) as refused:
+            write(tmp_path / "d", url, address)
+        run_advice(str(refused.value), REPLIDICT_ARCHIVE=url)
+        write(tmp_path / "d", url, address, k=None)
+    assert "%2Fword" not in str(refused.value) + (tmp_path / "d/archive-location").read_text()

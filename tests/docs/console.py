@@ -36,7 +36,7 @@ _VOLATILE = [
     (r"revision \d{15,}", "revision N"),  # after a restore, the revision is made from the time
     (r" +", " "),
     (r"\b[0-9a-f]{32}\b", "ID"),
-    (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d([,.]\d+)?(\+00:00)?", "TIME"),
+    (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d([,.]\d+)?([+-]\d\d:\d\d)?", "TIME"),
     (r"\b(Mon|Tue|Wed|Thu|Fri|Sat|Sun), \d\d \w{3} \d{4} [\d:]+ GMT", "TIME"),
     (r"\b\d+(\.\d+)? (s|seconds|minutes)\b", "SECONDS"),
     (r"\b\d+(\.\d+)? ([KMG]iB|bytes)\b", "SIZE"),
@@ -50,7 +50,8 @@ _VOLATILE = [
     (r"\b\d+( entries)", r"N\1"),
     (r"(?<=voter )(leader )?\d+", "N"),
     (r"(?<=learner )\d+", "N"),
-    (r" /\S+/(?=node|settings)", " DIRECTORY/"),
+    (r"-[0-9a-f]{16}\b", "-ID"),
+    (r" /\S+/(?=node|settings|before|copy|restored|archive)", " DIRECTORY/"),
     (r"process \d+ on \S+", "PROCESS"),
 ]
 

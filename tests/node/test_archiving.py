@@ -274,7 +274,8 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
             assert d.increment("n") == expected
     assert (Archive(lost).at(None)["n"], Archive(part).at(None)["n"]) == (4, 2)
     with pytest.raises(HistoryLost, match=rf"earlier part.*{part.name}"):
-        Archive(lost).at(1)
+        Archive(lost).at(1000)
+    assert Archive(lost).at(1).revision == 1
     assert [name for name in files_in(lost) if name.startswith(part.name)] == files
 
 
@@ -319,7 +320,7 @@ def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
 
 def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, monkeypatch):
     monkeypatch.setattr(founding_guard, "PATIENCE", 0.05)
-    guard = founding_guard.FoundingGuard(FragileFolder(archive, weather))
+    guard = founding_guard.FoundingGuard(FragileFolder(archive, weather), "")
     with requests_lost(weather) as recover:
         assert "has not answered" in guard.waiting_for()
         recover()
@@ -333,3 +334,32 @@ def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path
         wait_until(lambda: "replidict restore" in caplog.text, "the error is logged")
         assert all(node.status().archive_lag > 0 for node in nodes)
     assert files_in(lost) == files
+
+
+@pytest.mark.parametrize("fault", ["is lost", "is unreachable"])
+def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, weather, fault):
+    """It is 0 again only when the archive can be restored."""
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=replace(OFTEN, archive_retain=4)) as d:
+        count(d, 1)
+        uploaded(d)
+        if fault == "is lost":
+            weather.is_full = True
+            archive.rename(tmp_path / "lost")
+        else:
+            weather.error = OSError("unreachable")
+        wait_until(lambda: d.status().archive_lag, "there is a lag")
+        weather.is_full, weather.error = False, None
+        uploaded(d)
+        assert Archive(archive).at() == {"n": 1}
+
+
+def test_a_program_that_runs_for_a_moment_renews_and_prunes_its_archive(tmp_path, archive):
+    """It closes its dict before any regular upkeep is due."""
+
+    def is_pruned():
+        with ReplicatedDict(tmp_path / "node", archive=archive, options=Options(archive_retain=0.1)) as d:
+            runs = d.increment("n")
+        assert Archive(archive).at() == {"n": runs}
+        return not any("/000000000001-" in name for name in files_in(archive))
+
+    wait_until(is_pruned, "the first segment is gone")

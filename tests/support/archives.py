@@ -1,16 +1,20 @@
-"""Archives that fail, and a real S3 server on loopback."""
+"""Archives that fail, and real S3 and SFTP servers on loopback."""
 
 from __future__ import annotations
 
 import errno
+import os
+import socket
 import subprocess
 import sys
 import threading
 import urllib.request
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+import paramiko
 
 from replidict.archive.places import Folder
 from tests.support.clusters import free_addresses, wait_until
@@ -95,3 +99,70 @@ def s3_server() -> Iterator[dict[str, str]]:
             yield settings
         finally:
             server.kill()
+
+
+class _Login(paramiko.ServerInterface):
+    def check_auth_password(self, username, password):
+        return paramiko.AUTH_SUCCESSFUL if (username, password) == ("me", "p@ss/word") else paramiko.AUTH_FAILED
+
+    def check_channel_request(self, kind, chanid):
+        return paramiko.OPEN_SUCCEEDED
+
+
+def _answering(action):
+    """Make a method of `_Files` from a function that takes local paths."""
+
+    def answer(self, *arguments):
+        try:
+            result = action(*(self.root / each.lstrip("/") if isinstance(each, str) else each for each in arguments))
+        except OSError as error:
+            return paramiko.SFTPServer.convert_errno(error.errno)
+        return paramiko.SFTP_OK if result is None else result
+
+    return answer
+
+
+def _attributes(path):
+    return paramiko.SFTPAttributes.from_stat(path.stat(), path.name)
+
+
+def _open(path, flags, _):
+    handle = paramiko.SFTPHandle(flags)
+    handle.readfile = handle.writefile = path.open("wb" if flags & os.O_WRONLY else "rb")
+    return handle
+
+
+class _Files(paramiko.SFTPServerInterface):
+    def __init__(self, server, root):
+        self.root = root
+
+    open, stat, remove, posix_rename = map(_answering, (_open, _attributes, os.remove, os.replace))
+    list_folder = _answering(lambda path: [*map(_attributes, path.iterdir())])
+    mkdir = _answering(lambda path, attributes: path.mkdir(attributes.st_mode))
+
+
+@contextmanager
+def sftp_server(root: Path) -> Iterator[tuple[str, list[paramiko.Transport]]]:
+    """Serve a folder. Yields the URL of its subfolder `dict`, and the list of all connections so far."""
+    sessions, key = [], paramiko.ECDSAKey.generate()
+
+    def serve():
+        while not is_stopping.is_set():
+            with suppress(TimeoutError):
+                sessions.append(session := paramiko.Transport(listener.accept()[0]))
+                session.add_server_key(key)
+                session.set_subsystem_handler("sftp", paramiko.SFTPServer, _Files, root)
+                session.start_server(threading.Event(), _Login())
+
+    is_stopping, thread = threading.Event(), threading.Thread(target=serve)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(0.05)
+        thread.start()
+        options = "look_for_keys=false&allow_agent=false&timeout=60"
+        try:
+            yield f"sftp://me:p%40ss%2Fword@127.0.0.1:{listener.getsockname()[1]}/dict?{options}", sessions
+        finally:
+            is_stopping.set()
+            thread.join()
+            for session in sessions:
+                session.close()

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import re
+import shlex
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -68,3 +73,12 @@ def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **ar
 
 def recover(*arguments: Path | str, answer: str | None = None) -> Result:
     return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=answer)
+
+
+def run_advice(message: str, **environment: str) -> str:
+    """Run the command that a message advises in a shell, as it is printed. Returns its standard output."""
+    [command] = re.findall(r"`(replidict .*?)`", message)
+    script = f'replidict() {{ {shlex.quote(sys.executable)} -m replidict "$@"; }}; {command}'
+    done = subprocess.run(["bash", "-c", script], env=os.environ | environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
