@@ -48,7 +48,7 @@ def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
             key = canonical_key(row.key)
             item = keys.items.get(key)
             if type(key) is str and item is not None and item.position == row.position:
-                keys.coordination.queues.adopt(key, row.position)
+                keys.coordination.queues.adopt(key, row.position, keys.items)
 
 
 def next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Hashable] = ()) -> tuple[int, str]:

@@ -25,10 +25,12 @@ Rules:
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
 from itertools import pairwise
 from math import inf
+from operator import itemgetter
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -122,6 +124,9 @@ GAPS_KEPT = 1000
 """From level 5 on, entries that a program stores itself add at most this many gaps. `keep` then ignores those before
 the oldest gap."""
 
+UNDONE_AT_MOST = 100_000
+"""How many of its newest numbers a stream looks up when an old entry comes back (see `Series.revive`)."""
+
 
 class Series(NamedTuple):
     """The entries of one stream or queue."""
@@ -175,6 +180,29 @@ class Series(NamedTuple):
         `number` must be greater than `last`."""
         skipped = ((self.last + 1, number - 1),) if number > self.last + 1 else ()
         return self._replace(last=number, gaps=(*self.gaps, *skipped))
+
+    def revive(self, number: int, exists: Callable[[int], bool]) -> Series:
+        """Return the series after an old entry was stored again, by a revert or an import, so that `keep` counts it.
+
+        If the newest entries were deleted, as a revert does, they become a gap. Otherwise `keep` would count them, and
+        the next append would remove the entries that have just come back.
+        """
+        gaps = self.gaps
+        at = bisect_left(gaps, number, key=itemgetter(1))
+        if number < self.oldest:
+            changed = [(number + 1, self.oldest - 1), *gaps]
+        elif at < len(gaps) and gaps[at][0] <= number:
+            changed = [*gaps[:at], (gaps[at][0], number - 1), (number + 1, gaps[at][1]), *gaps[at + 1 :]]
+        else:
+            return self
+        lowest = max(changed[-1][1], self.last - UNDONE_AT_MOST)
+        newest = next(filter(exists, range(self.last, lowest, -1)), lowest)
+        changed.append((newest + 1, self.last))
+        return self._replace(oldest=min(number, self.oldest), gaps=tuple(gap for gap in changed if gap[0] <= gap[1]))
+
+    def with_few_gaps(self) -> Series:
+        """Return the series without its oldest gap, if it has more than `GAPS_KEPT`."""
+        return self._replace(oldest=self.gaps[0][1] + 1, gaps=self.gaps[1:]) if len(self.gaps) > GAPS_KEPT else self
 
 
 class JobRecord(msgspec.Struct, array_like=True, gc=False):
@@ -312,7 +340,7 @@ class QueueTable:
         self.taken_away: OrderedDict[int, str] = OrderedDict()
         """The last requests that lost their job although their lease was open, each with the reason. This is not part
         of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
-        self.has_level_4 = self.has_level_5 = False
+        self.has_level_4 = self.has_level_5 = self.has_level_6 = False
         self._clock, self._dirty, self._requests = clock, dirty, requests
         self._free: dict[str, list[int]] = {}  # heaps of `_rank`
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
@@ -351,9 +379,9 @@ class QueueTable:
             table.pop(prefix, None)
         self._dirty.add(f"series:{prefix}")
 
-    def adopt(self, key: str, position: int) -> None:
+    def adopt(self, key: str, position: int, keys: Container[Hashable]) -> None:
         """Add a new key to the series that it belongs to, if any. This handles keys that were imported, or stored
-        directly by a program."""
+        directly by a program. `keys` are all keys of the dict."""
         prefix = key[:-DIGITS]
         series, number = self.series.get(prefix), number_in(prefix, key)
         if series is None or number is None:
@@ -361,9 +389,11 @@ class QueueTable:
         if number > series.last:
             needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
             reached = series.reach(number) if needs_gaps else series._replace(last=number)
-            if self.has_level_5 and len(reached.gaps) > GAPS_KEPT:
-                reached = reached._replace(oldest=reached.gaps[0][1] + 1, gaps=reached.gaps[1:])
-            self.note(prefix, reached)
+            self.note(prefix, reached.with_few_gaps() if self.has_level_5 else reached)
+        elif self.has_level_6 and not series.jobs:
+            revived = series.revive(number, lambda each: key_of(prefix, each) in keys)
+            if revived is not series:
+                self.note(prefix, revived.with_few_gaps().with_few_gaps())  # it may have two new gaps
         if series.jobs and position not in self.jobs:
             self.add(JobRecord(prefix, number, 0), position)
 

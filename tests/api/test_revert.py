@@ -253,3 +253,21 @@ def test_a_program_may_revert_to_the_state_of_another_cluster(d, now, tmp_path, 
             each["new"] = 2
             each.revert(past)
             assert dict(each) == {"mine": 1} and ("another cluster" in caplog.text) == (each is other)
+
+
+@pytest.mark.parametrize(("junk", "is_destroyed"), [(2, False), (12, False), (0, True)])
+def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
+    """They make room for new ones one at a time, and a follower reads across the entries that were undone."""
+    audit = d.stream("audit/", keep=5)
+    for value in range(8):
+        audit.append(value)
+    past = now()
+    for _ in range(junk):
+        audit.append("junk")
+    if is_destroyed:
+        audit.destroy()
+    d.revert(past)
+    for value in range(8, 15):
+        audit.append(value)
+        with audit.follow(after=0) as entries:
+            assert [entries.next(60).value for _ in range(len(d))] == [*range(value - 4, value + 1)]
