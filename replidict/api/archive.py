@@ -111,7 +111,9 @@ class Archive:
         self._location, self._codec = location, codec
 
     def at(self, when: int | dt.datetime | None = None, *, progress: Progress = no_progress) -> Past:
-        """Return the dict as it was at a revision or at a time. The whole state is loaded into memory.
+        """Return the dict as it was at a revision or at a time.
+
+        All keys are loaded into memory. The values of a large dict are kept in a temporary file.
 
         The state at a time never includes a later write, and may lack those of the second before. Times come from the
         leader's clock. If that was set back, a time that occurred twice means its first occurrence. A member that is

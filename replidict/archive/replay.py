@@ -22,6 +22,7 @@ from typing import TypeAlias, TypeVar
 
 from typing_extensions import override
 
+from replidict.archive import value_file
 from replidict.archive.files import Owner, SnapshotFile, local_time
 from replidict.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.archive.stamps import Stamp, stamp_of
@@ -30,6 +31,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
 from replidict.machine.digest import StateDigest
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Changes
 from replidict.machine.queue_operations import adopt_new
 from replidict.machine.state_machine import StateMachine
@@ -102,6 +104,7 @@ class Replay(StateMachine):
         self.epoch = (base.time or time.time()) - self.coordination.clock.now / 1000
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
         self._base = base
+        self._values = value_file.ValueFile()
         self._written: float | None = None  # when the last revision was made
 
     def describe(self) -> str:
@@ -154,7 +157,7 @@ class Replay(StateMachine):
                     self._apply_entry(entry)
                     if after_entry is not None:
                         after_entry()
-                self.take_changes()
+                self._move_to_file(self.take_changes())
                 self.take_events()
                 self._report((self.applied_index - first) / (last - first))
         if self.coordination.queues.series:
@@ -164,6 +167,14 @@ class Replay(StateMachine):
         self.take_events()
         self.source.check_owner(Owner(identity_in(self.system_rows)), f"the first segment of {self.source.name}")
         self._report(1.0)
+
+    def _move_to_file(self, changes: Changes) -> None:
+        """Move the new values out of memory, if the state is large."""
+        if self.content_bytes > value_file.MEMORY_BYTES:
+            keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
+            for key in keys:
+                if (item := self.items.get(key)) is not None:
+                    self.items[key] = self._values.make_item(item.key, item.value, item.revision, item.position)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:

@@ -6,7 +6,6 @@ import datetime as dt
 import os
 import sqlite3
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,10 +13,8 @@ from replidict.archive.files import local_time
 from replidict.archive.replay import Replay, When, check_when, describe_state, reading, state_at
 from replidict.archive.sources import backup_at
 from replidict.machine.codec import Codec
-from replidict.runtime.progress import Progress, no_progress, share_of
+from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import schema, snapshot
-
-ROWS_AT_ONCE = 10_000
 
 
 class Restored(NamedTuple):
@@ -51,10 +48,10 @@ def restore(
 
 
 def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:
-    items, count = iter(state.items.values()), len(state.items)
-    for start in range(0, count, ROWS_AT_ONCE):
-        rows = [(item.position, item.key, item.value, item.revision) for item in islice(items, ROWS_AT_ONCE)]
-        schema.put(db, *schema.PUT_STATE, [(*row, schema.state_crc(*row)) for row in rows])
-        progress((start + len(rows)) / count)
+    count = len(state.items)
+    items = reported(state.items.values(), count, progress)
+    rows = ((item.position, item.key, item.value, item.revision) for item in items)
+    db.executemany("INSERT INTO state VALUES (?, ?, ?, ?, ?)", ((*row, schema.state_crc(*row)) for row in rows))
+    progress(1.0)
     schema.put_system_rows(db, state.system_rows)
     return schema.Applied(state.applied_index, state.term, state.revision, state.next_position, count)

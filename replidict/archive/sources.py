@@ -25,6 +25,7 @@ from replidict.archive.node_files import (
 from replidict.archive.parts import describe_parts, part_named, parts_of, rivals
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
+from replidict.archive.value_file import ValueFile
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.state_machine import LoadedState
@@ -187,7 +188,7 @@ class Contents:
         try:
             with self.place.local(file.name) as path:
                 try:
-                    found, state = snapshot.load(path, progress)
+                    found, state = snapshot.load(path, progress, ValueFile().make_item)
                 except StorageError as error:
                     raise StorageError(str(error).replace(str(path), where, 1)) from error.__cause__
         except OSError as error:
@@ -280,7 +281,7 @@ class _NodeContents(Contents):
             segments.sort(key=lambda each: each[1:])
         joined = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
         if not (joined == 0 and segments) and not any(each.index >= joined for each in snapshots):
-            self._table = Loaded(load_state(db, applied), applied.term)
+            self._table = Loaded(load_state(db, applied, make_item=ValueFile().make_item), applied.term)
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Hashable, ItemsView, Iterable,
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
-from typing import Any, Literal
+from typing import Any, Literal, TypeAlias
 
 from typing_extensions import override
 
@@ -275,12 +275,15 @@ def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
     return tuple(map(call, functions))
 
 
-def items_of(rows: Iterable[tuple[int, bytes, bytes, int]]) -> dict[Hashable, Item]:
+MakeItem: TypeAlias = Callable[[bytes, bytes, int, int], Item]
+
+
+def items_of(rows: Iterable[tuple[int, bytes, bytes, int]], make_item: MakeItem = Item) -> dict[Hashable, Item]:
     """Build a map from rows of (position, key, value, revision). Raises `EncodingError` if a key can't be decoded."""
     items: dict[Hashable, Item] = {}
     for position, key, value, revision in rows:
         try:
-            items[canonical_key(key)] = Item(key, value, revision, position)
+            items[canonical_key(key)] = make_item(key, value, revision, position)
         except EncodingError as error:
             raise EncodingError(f"{brief(key)}, in row {position}: {error}") from error
     return items

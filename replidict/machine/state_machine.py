@@ -32,12 +32,13 @@ from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
-from replidict.machine.key_map import Hiding, KeyMap, content_bytes, items_of
+from replidict.machine.key_map import Hiding, KeyMap, MakeItem, content_bytes, items_of
 from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
     MAX_CLEAR_EVENTS,
     BatchApplied,
     Changes,
+    Item,
     KeyChange,
     Outcome,
     Refusal,
@@ -71,11 +72,12 @@ class LoadedState:
         revision: int,
         next_position: int,
         system_rows: Iterable[tuple[str, bytes]] = (),
+        make_item: MakeItem = Item,
     ) -> None:
         """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
         rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded."""
         self.index, self.revision, self.next_position = index, revision, next_position
-        self.items = items_of(rows)
+        self.items = items_of(rows, make_item)
         self.content_bytes = content_bytes(self.items.values())
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.system_rows = dict(system_rows)

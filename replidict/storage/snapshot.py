@@ -18,6 +18,8 @@ import msgspec
 
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
+from replidict.machine.key_map import MakeItem
+from replidict.machine.outcomes import Item
 from replidict.machine.queues import Series
 from replidict.machine.state_machine import LoadedState
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
@@ -183,9 +185,9 @@ def describe(path: Path) -> Snapshot:
     return _read(path, lambda db, applied: None)[0]
 
 
-def load(path: Path, progress: Progress = no_progress) -> tuple[Snapshot, LoadedState]:
+def load(path: Path, progress: Progress = no_progress, make_item: MakeItem = Item) -> tuple[Snapshot, LoadedState]:
     """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
-    return _read(path, lambda db, applied: load_state(db, applied, progress))
+    return _read(path, lambda db, applied: load_state(db, applied, progress, make_item))
 
 
 def _read(

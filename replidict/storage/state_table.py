@@ -14,6 +14,7 @@ import msgspec
 
 from replidict.errors import EncodingError
 from replidict.machine.codec import encode_large
+from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import LoadedState
 from replidict.runtime.long_work import free, keep_alive, paced
@@ -354,7 +355,9 @@ def _pages(changes: Changes) -> set[int]:
 # Loads the state from the tables of a node's file or a snapshot, and verifies the checksums, row counts and digest.
 
 
-def load_state(db: sqlite3.Connection, applied: schema.Applied, progress: Progress = no_progress) -> LoadedState:
+def load_state(
+    db: sqlite3.Connection, applied: schema.Applied, progress: Progress = no_progress, make_item: MakeItem = Item
+) -> LoadedState:
     """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match
     `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
     try:
@@ -365,6 +368,7 @@ def load_state(db: sqlite3.Connection, applied: schema.Applied, progress: Progre
             revision=applied.revision,
             next_position=applied.next_position,
             system_rows=read_system_rows(db),
+            make_item=make_item,
         )
     except EncodingError as error:
         raise Damage(f"a key can't be read: {error}") from error

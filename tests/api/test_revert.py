@@ -2,8 +2,10 @@
 
 import asyncio
 import datetime as dt
+import sys
 import threading
 import time
+import tracemalloc
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +13,7 @@ import pytest
 from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
-from replidict.archive import restoring
+from replidict.archive import restoring, value_file
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.operations.revert import Reverting, asking
 from replidict.options import NO_NETWORK
@@ -271,3 +273,27 @@ def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
         audit.append(value)
         with audit.follow(after=0) as entries:
             assert [entries.next(60).value for _ in range(len(d))] == [*range(value - 4, value + 1)]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs os.pread")
+@pytest.mark.parametrize("source", ["archive", "backup"])
+def test_the_values_of_a_large_state_are_not_in_memory(tmp_path, monkeypatch, source):
+    """They can still be compared by later log entries, read, reverted and restored."""
+    monkeypatch.setattr(value_file, "MEMORY_BYTES", 0)
+    values = {number: bytes([number]) * 50_000 for number in range(40)}
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", options=QUICK) as d:
+        d.update(values)
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", options=QUICK) as d:
+        assert d.compare_and_set(1, values[1], values[2])
+        values[1] = values[2]
+        d.backup(tmp_path / "backup")
+    tracemalloc.start()
+    try:
+        past = Archive(tmp_path / source).at()
+        assert tracemalloc.get_traced_memory()[0] < 1_000_000
+    finally:
+        tracemalloc.stop()
+    ReplicatedDict.restore(tmp_path / source, tmp_path / "new", at=past.revision)
+    with ReplicatedDict(tmp_path / "new", options=QUICK) as d:
+        del d[3]
+        assert d.revert(past) == (1, 0, 0) and dict(d) == past == values
