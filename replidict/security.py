@@ -32,7 +32,7 @@ import re
 import socket
 import time
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -142,6 +142,9 @@ class Security:
     """The host of the node's address. Empty for a connected process, whose certificate may be for any name."""
     token: Token | None = None
     """The access token of a client or connected process. It takes the place of the secret."""
+    token_function: Callable[[], str] | None = field(default=None, repr=False)
+    """The program's function that has returned the token, if any."""
+    _token_pid: int = field(default_factory=os.getpid, init=False, repr=False)
     server: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     certificate_ends: float | None = field(default=None, init=False)
@@ -191,6 +194,16 @@ class Security:
             raise
         return True
 
+    def renew_token_in_child(self) -> None:
+        """Call `token_function` again if this process was forked since the last call. If that fails, the parent's token
+        stays in use: a server's workers may lack the privileges with which its master has read the file."""
+        if self.token_function is not None and self._token_pid != os.getpid():
+            self._token_pid = os.getpid()
+            try:
+                self.token = _token_from(self.token_function)
+            except (SecurityError, ValueError) as error:
+                logger.warning("this forked process keeps the token of its parent: %s", error)
+
     def warn_of_end(self, address: str, now: float) -> None:
         """Log a warning, once a day, if this node's certificate has expired or will expire within a week."""
         ends = self.certificate_ends
@@ -230,6 +243,16 @@ class Security:
         return [self.stretch(cluster_id), *(_stretched(secret, cluster_id) for secret in self.other_secrets)]
 
 
+def _token_from(function: Callable[[], str]) -> Token:
+    try:
+        text = function()
+    except SecurityError:
+        raise
+    except Exception as error:
+        raise SecurityError(f"the function given as token= has failed: {type(error).__name__}: {error}") from error
+    return parse_token(text)
+
+
 def _stretched(secret: bytes, cluster_id: str) -> bytes:
     salt = hashlib.sha256(b"replidict secret 1\0" + cluster_id.encode()).digest()
     return hashlib.scrypt(secret, salt=salt, n=2**14, r=8, p=1, dklen=32)
@@ -257,7 +280,7 @@ def security_for(
     insecure: bool,
     *,
     listen: str | None = None,
-    token: str | None = None,
+    token: str | Callable[[], str] | None = None,
     require_encryption: bool = False,
 ) -> Security:
     """Return the `Security` of the node at `address`, which may listen at another address (`listen`), or that of its
@@ -275,6 +298,8 @@ def security_for(
     if token is not None:
         if tls is not None or secret is not None:
             raise ValueError("a program with token= needs neither secret= nor tls=: give only one of them")
+        if callable(token):
+            return Security("secret", token=_token_from(token), token_function=token)
         return Security("secret", token=parse_token(token))
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
@@ -450,15 +475,22 @@ def tls_context(server: bool) -> ssl.SSLContext:
     """Create a context for TLS 1.3 that has no certificate, and doesn't check the peer's."""
     import ssl  # only processes that encrypt pay for loading it
 
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    # `truststore.inject_into_ssl()` replaces `ssl.SSLContext` with a subclass that also trusts the machine's CAs.
+    standard = next(kind for kind in reversed(ssl.SSLContext.__mro__) if kind.__module__ == "ssl")
+    context: ssl.SSLContext = standard(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    _configure(context, verify_mode=ssl.CERT_NONE, minimum_version=ssl.TLSVersion.TLSv1_3)
     # No session tickets: when a session is resumed, the peer's certificate is not checked again, and may have expired.
-    context.options |= ssl.OP_NO_TICKET
+    _configure(context, options=context.options | ssl.OP_NO_TICKET)
     if server:
         context.num_tickets = 0
     return context
+
+
+def _configure(context: ssl.SSLContext, **settings: int) -> None:
+    """Set attributes of a context. Its own setters recurse for ever once a library has replaced `ssl.SSLContext`."""
+    for name, value in settings.items():
+        getattr(type(context).__base__, name).__set__(context, value)
 
 
 def _context(tls: TLS, server: bool) -> ssl.SSLContext:
@@ -473,8 +505,8 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
         except (OSError, TypeError) as error:
             raise SecurityError(f"TLS({name}={path!r}): can't read it: {error}") from error
     context = tls_context(server)
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # `ca` may be an intermediate authority
+    flags = context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN  # `ca` may be an intermediate authority
+    _configure(context, verify_mode=ssl.CERT_REQUIRED, verify_flags=flags)
     try:
         context.load_verify_locations(cafile=tls.ca)
     except ssl.SSLError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import ssl
 import subprocess
 import sys
 from dataclasses import replace
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 import trustme
+import truststore
 from cryptography.hazmat.primitives import serialization
 
 from replidict import ReplicatedDict
@@ -263,3 +265,20 @@ def test_bad_addresses(address: str) -> None:
     """An address that peers can't connect to is refused, and the error shows a correct one."""
     with pytest.raises(ReplidictError, match=r"10\.0\.0\.1:7000"):
         split_address(address)
+
+
+def test_the_trust_store_of_the_machine_gives_no_access(tmp_path, certificates, monkeypatch):
+    """After `truststore.inject_into_ssl()`, neither a node nor a program accepts a certificate of another CA."""
+    company = trustme.CA()
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificates.write("company.pem", company.cert_pem)))
+    monkeypatch.setattr(ssl, "SSLContext", truststore.SSLContext)
+    own, foreign = certificates.good, certificates.issue("laptop", "127.0.0.1", by=company)
+    honest, impostor = free_addresses(2)
+    with (
+        ReplicatedDict(tmp_path / "a", address=honest, tls=own),
+        ReplicatedDict(tmp_path / "b", address=impostor, tls=foreign),
+    ):
+        ReplicatedDict.connect(honest, tls=own, timeout=60).close()
+        for address, tls in ((honest, foreign), (impostor, own)):
+            with pytest.raises(SecurityError):
+                ReplicatedDict.connect(address, tls=tls, timeout=60).close()

@@ -285,7 +285,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         timeout: Seconds = 10.0,
         tls: TLS | None = None,
         secret: Secret | None = None,
-        token: str | None = None,
+        token: str | Callable[[], str] | None = None,
         insecure: bool = False,
         codec: Codec = DEFAULT_CODEC,
         copy: bool | str | Strings = True,
@@ -309,7 +309,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             tls: This process's certificate, which may be for any name, and the cluster's CA.
             secret: The cluster's secret. Of a list, the first is used.
             token: An access token from `create_token`, instead of `tls` or `secret`. Calls outside its prefixes raise
-                `AccessDenied`, and listings, watches and the copy have only what it may read.
+                `AccessDenied`, and listings, watches and the copy have only what it may read. Or a function that
+                returns the token, such as `Path("token").read_text`. It is called now, and again when a forked child
+                first uses the dict, in another thread. If it fails there, the child keeps the parent's token.
             insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
             codec: Encodes and decodes values, as for the constructor.
             copy: Which keys this process keeps in memory, as for the constructor.
@@ -321,8 +323,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             ValueError: An argument is invalid.
-            SecurityError: The secret or the certificate is missing or wrong.
-            AccessDenied: The token is wrong, was revoked or has expired.
+            SecurityError: The secret or the certificate is missing or wrong, or the token's function has failed.
+            AccessDenied: The token is wrong, was revoked or has expired, or may read nothing of a prefix in `copy`.
             ReplidictError: No node accepted this process within `timeout`. The message gives the reason for each
                 address.
 

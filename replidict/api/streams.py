@@ -286,9 +286,13 @@ class BaseStream(Unpicklable, Generic[V]):
 
     def __len__(self) -> int:
         """Return the number of entries in this node's copy of the stream."""
-        if self._core.copy.copies(self._prefix):
+        if self._is_copied():
             return len(self._copied(0, None))
         return self._core.keyspace.ask(CountEntries(self._prefix)).count
+
+    def _is_copied(self) -> bool:
+        self._core.await_loaded()  # until then, it is not known what a token may read
+        return self._core.copy.copies(self._prefix)
 
     def _copied(self, after: int, limit: int | None) -> list[tuple[int, str, Item]]:
         self._core.copy.await_copy()
@@ -324,7 +328,7 @@ class BaseStream(Unpicklable, Generic[V]):
         if limit is not None:
             limit = number_of(limit, "limit", "a number of entries, or None for all")
         after, decode = number_of(after, "after", "the number of an entry, or 0"), self._core.codec.decode
-        if self._core.copy.copies(self._prefix):
+        if self._is_copied():
             found = self._copied(after, limit)
         else:
             rows = self._core.keyspace.ask(ReadEntries(self._prefix, after, limit)).rows

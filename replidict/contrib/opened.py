@@ -108,8 +108,6 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
         return ReplicatedDict(**arguments)
     if arguments.pop("path", None):
         raise TypeError(_NOT_BOTH)
-    if callable(token := arguments.get("token")):
-        arguments["token"] = token()
     d: ReplicatedDict[str, Any] = ReplicatedDict.connect(listed(connect), **arguments)
     _connected[id(d)] = d
     return d

@@ -103,11 +103,13 @@ def credentials_of(
     tls: TLS | None,
     secret: Secret | None,
     insecure: bool,
-    token: str | None = None,
+    token: str | Callable[[], str] | None = None,
     require_encryption: bool = False,
 ) -> Security:
     """Return the security settings of a process that connects to these addresses."""
     _check_insecure(insecure)
+    if callable(token):
+        check_plain(token, "connect", "await it first, or give a plain function")
     if secret is not None or token is not None:
         return security_for(addresses[0], tls, secret, insecure, token=token, require_encryption=require_encryption)
     if tls is not None:

@@ -12,7 +12,8 @@ from pysyncobj.poller import Poller, createPoller
 from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
-from replidict.errors import ReplidictError, raise_copy, waits_for_itself
+from replidict.copy.runner import StopCallbacks
+from replidict.errors import AccessDenied, ReplidictError, raise_copy, waits_for_itself
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import Codec
 from replidict.options import Options
@@ -109,6 +110,7 @@ class ConnectedRunner(RemoteRunner):
         """
         if security.token is not None and prefixes is None:
             prefixes = ("",)  # the node narrows this to what the token may read
+        self._security = security
         network, rng = partial(_network, security), random.Random()
         link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
@@ -122,6 +124,13 @@ class ConnectedRunner(RemoteRunner):
         except BaseException:
             self.close()
             raise
+
+    @override
+    def after_fork(self) -> None:
+        """A child that gets a token of its own can use the dict even if the parent's token has ended."""
+        if self._security.token_function is not None and isinstance(self.copy.failure, AccessDenied):
+            self.copy.failure, self.stop_callbacks = None, StopCallbacks()
+        super().after_fork()
 
 
 def _network(security: Security) -> tuple[Poller, TcpDialer]:

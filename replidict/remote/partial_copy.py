@@ -72,7 +72,7 @@ class PartialCopy(RemoteCopy):
     @override
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
         super()._begin(machine, link, wake)
-        self.prefixes = self._wanted
+        self.prefixes, self.access = self._wanted, None  # a forked child may have another token
         self._next_number = count(1).__next__
         self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
         self._watches = RemoteWatches(machine, self._options, self._next_number)
@@ -239,8 +239,7 @@ class PartialCopy(RemoteCopy):
                     self._update.append(effect)
             return
         if isinstance(message, msg.Granted):
-            self.access = Access(message.name, message.read, message.write)
-            self.prefixes = self._wanted = self.access.visible(*self._wanted)
+            self._on_granted(Access(message.name, message.read, message.write))
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
         elif isinstance(message, msg.StateHeader | msg.Rows | msg.Entries):
@@ -252,6 +251,15 @@ class PartialCopy(RemoteCopy):
         elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
             self.link.post(msg.Cancel(ended))
         super().on_message(message)
+
+    def _on_granted(self, access: Access) -> None:
+        """Copy what the token may read. Stop if that is nothing of a wanted prefix, which would look empty."""
+        self.access, self.prefixes = access, access.visible(*self._wanted)
+        for prefix in self._wanted:
+            if prefix and not access.visible(prefix):
+                self._token_ended = AccessDenied(
+                    f"{access.reads_nothing(prefix)}: give it that right, or remove the prefix from copy="
+                )
 
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""

@@ -124,6 +124,7 @@ class TcpDialer:
 
     def dial(self, address: str, target: Target, on_message: Handler) -> OutgoingConnection:
         """Begin to connect to one target of an address. Raises `ReplidictError` if the attempt fails at once."""
+        self._security.renew_token_in_child()
         try:
             sock = dial(target)
         except OSError as error:

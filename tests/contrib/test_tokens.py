@@ -243,3 +243,13 @@ def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):
     cache.validate_key = lambda key: node.revoke_token("old")
     cache.delete_many(iter(["key"]))
     assert not node
+
+
+def test_an_adapter_without_rights_does_not_stop_the_others(node, tmp_path):
+    """They share a dict, which can't copy the prefix that the token lacks."""
+    url = url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
+    allowed, denied = (ReplidictCache(url, prefix=prefix, linearizable=False) for prefix in ("a/", "b/"))
+    assert allowed.set("key", 1)
+    with pytest.raises(AccessDenied, match="needs write access to b/"):
+        denied.get("key")
+    assert allowed.get("key") == 1

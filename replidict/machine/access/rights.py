@@ -74,6 +74,11 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         inner = [each for each in self.read + self.write if each.startswith(prefixes)]
         return outermost([*filter(self.may_read, prefixes), *inner])
 
+    def reads_nothing(self, prefix: str) -> str:
+        """Return the beginning of a message about a prefix of which nothing is `visible`."""
+        which = f" that begin with {brief(prefix)}" if prefix else ""
+        return f"the token {self.name!r} may not read any keys{which}"
+
     def ended(self) -> AccessDenied:
         """Return the error for a token that is no longer valid."""
         return AccessDenied(f"the token {self.name!r} was revoked or has expired: use another one")
