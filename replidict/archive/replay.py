@@ -170,11 +170,11 @@ class Replay(StateMachine):
 
     def _move_to_file(self, changes: Changes) -> None:
         """Move the new values out of memory, if the state is large."""
-        if self.content_bytes > value_file.MEMORY_BYTES:
+        if self.item_bytes > value_file.MEMORY_BYTES:
             keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
             for key in keys:
                 if (item := self.items.get(key)) is not None:
-                    self.items[key] = self._values.make_item(item.key, item.value, item.revision, item.position)
+                    self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:

@@ -53,5 +53,5 @@ def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.
     rows = ((item.position, item.key, item.value, item.revision) for item in items)
     db.executemany("INSERT INTO state VALUES (?, ?, ?, ?, ?)", ((*row, schema.state_crc(*row)) for row in rows))
     progress(1.0)
-    schema.put_system_rows(db, state.system_rows)
+    schema.put_system_rows(db, state.system_rows.copy())
     return schema.Applied(state.applied_index, state.term, state.revision, state.next_position, count)

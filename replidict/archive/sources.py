@@ -196,7 +196,7 @@ class Contents:
         if (found.index, found.revision) != (file.index, file.revision):
             raise StorageError(f"{where}: damaged: it has revision {found.revision}, at log entry {found.index}")
         cluster_id = "" if found.origin is None else found.origin.cluster_id
-        self.check_owner(Owner(identity_in(state.system_rows), cluster_id), where)
+        self.check_owner(Owner(identity_in(state.other_rows), cluster_id), where)
         return Loaded(state, found.term)
 
 

@@ -8,9 +8,7 @@ import tempfile
 import weakref
 from typing import IO, cast
 
-import msgspec
-
-from replidict.machine.outcomes import Item
+from replidict.machine.outcomes import Item, StoredKey, WithKey
 
 MEMORY_BYTES = 16 * 1024 * 1024
 """How many bytes of values stay in memory before the file is used."""
@@ -27,7 +25,7 @@ class ValueFile:
         self._end = self._most = self._in_memory = 0
         self._works = hasattr(os, "pread")
 
-    def make_item(self, key: bytes, value: bytes, revision: int, position: int) -> Item:
+    def make_item(self, key: StoredKey, value: bytes, revision: int, position: int) -> Item:
         """Return an item, whose value may be in the file. If the file can't be written, values stay in memory."""
         if len(value) >= SMALLEST and self._in_memory >= MEMORY_BYTES and self._works:
             offset = self._end
@@ -54,10 +52,10 @@ class ValueFile:
         return os.pread(self._file.fileno(), size, offset)
 
 
-class _ItemInFile(msgspec.Struct, frozen=True, gc=False):
+class _ItemInFile(WithKey, frozen=True, gc=False):
     """Has the attributes of an `Item`, but reads its value when that is needed."""
 
-    key: bytes
+    stored_key: StoredKey
     revision: int
     position: int
     file: ValueFile

@@ -16,7 +16,13 @@ from replidict.machine.outcomes import Item, KeyChange
 from replidict.machine.queues import JobRecord, Series
 
 
-class Row(Item, frozen=True, gc=False, array_like=True, tag=1):
+class SentItem(Item, frozen=True, gc=False):
+    """An item in a message, whose key is always encoded."""
+
+    stored_key: bytes = msgspec.field(name="key")
+
+
+class Row(SentItem, frozen=True, gc=False, array_like=True, tag=1):
     """A key and its value. In an update, it is a copied key that was stored."""
 
     deadline: int | None = None
@@ -30,6 +36,7 @@ class Row(Item, frozen=True, gc=False, array_like=True, tag=1):
 class WatchEvent(KeyChange, frozen=True, gc=False, array_like=True, tag=2):
     """A change for the watch with this number."""
 
+    stored_key: bytes
     watch: int = 0
 
 
@@ -63,7 +70,7 @@ class GivenJob(_Effect, frozen=True):
 
     number: int
     key: str
-    item: Item
+    item: SentItem
     attempts: int
 
 

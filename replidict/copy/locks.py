@@ -28,7 +28,7 @@ from functools import partial
 from types import MethodType
 from typing import Any, NamedTuple, Protocol
 
-from replidict.copy.effects import GivenJob, Holder, Standing
+from replidict.copy.effects import GivenJob, Holder, SentItem, Standing
 from replidict.copy.interfaces import Consensus
 from replidict.copy.key_ranges import PAUSES
 from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
@@ -179,7 +179,9 @@ def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> S
     if job.reserved:
         return Standing(request, waits=True, reserved=True)
     key = key_of(job.prefix, job.number)
-    return Standing(request, request, job=GivenJob(job.number, key, machine.items[key], job.attempts))
+    item = machine.items[key]
+    sent = SentItem(item.key, item.value, item.revision, item.position)
+    return Standing(request, request, job=GivenJob(job.number, key, sent, job.attempts))
 
 
 def holders_in(machine: StateMachine, name: str | None) -> list[Holder]:

@@ -60,6 +60,11 @@ class Interest:
         return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
 
 
+def _place_of(change: KeyChange) -> Hashable:
+    key = change.stored_key
+    return key if isinstance(key, str) else canonical_key(key)
+
+
 class Watcher(Protocol):
     """A `Cursor` or a `Tap`."""
 
@@ -133,7 +138,7 @@ class Waiters:
         for change in paced(changes):
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
-            key = canonical_key(change.key)
+            key = _place_of(change)
             if self._of_key and key in self._of_key:
                 self._mark(self._of_key.pop(key), number)
             if self._of_prefix and type(key) is str:
@@ -275,10 +280,10 @@ class History:
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
         if type(changes) is Removal:
-            size += sum([len(item.key) + len(item.value) for item in paced(changes.items)])
+            size += sum([len(item.stored_key) + len(item.value) for item in paced(changes.items)])
         else:
             for each in changes:
-                size += len(each.key) + len(each.previous or b"")
+                size += len(each.stored_key) + len(each.previous or b"")
         number = self.end
         if len(changes) > self._most_entries or size > self.most_bytes:
             if changes[0].revision != changes[-1].revision:
@@ -428,11 +433,11 @@ class Cursor:
                     raise self._lost()
                 for start in range(at, len(piece)):
                     revision = piece[start].revision
-                    if revision > past and covers(canonical_key(piece[start].key)):
+                    if revision > past and covers(_place_of(piece[start])):
                         stop = start + 1
                         while stop < len(piece) and piece[stop].revision == revision:
                             stop += 1
-                        changes = [change for change in piece[start:stop] if covers(canonical_key(change.key))]
+                        changes = [change for change in piece[start:stop] if covers(_place_of(change))]
                         return Found(revision, changes, number, start, stop)
                 number, at = number + 1, 0
             if self.first is not None:  # it was woken for changes that it has already read

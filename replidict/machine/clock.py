@@ -10,7 +10,10 @@ Rules:
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Generic, TypeVar
+
+import msgspec
 
 from replidict.runtime.long_work import free
 
@@ -20,31 +23,67 @@ LATEST = 2**62
 NEVER = 2**64
 """Later than any time that a command can contain."""
 
+NO_LEASE = 2**64
+"""Larger than any lease id that a command can contain."""
 
-class Deadlines:
+
+class Deadline(msgspec.Struct, frozen=True, order=True, gc=False):
+    """The time at which the object with this number is due."""
+
+    at: int
+    number: int
+
+
+class ExpiringKey(Deadline, frozen=True, order=True, gc=False):
+    """All that is kept about the expiry of a key. Its `number` is its position, and `at` is `NEVER` if it has only a
+    lease. No optional field uses None, because the heap may compare all fields of two records of the same key."""
+
+    key: Hashable
+    lease_id: int
+    """The key's lease, or `NO_LEASE`."""
+
+    @property
+    def lease(self) -> int | None:
+        """The key's lease, if any."""
+        return None if self.lease_id == NO_LEASE else self.lease_id
+
+
+Record = TypeVar("Record", bound=Deadline)
+
+
+class Deadlines(Generic[Record]):
     """The deadlines of one kind of object. Each object is identified by a number."""
 
     def __init__(self, kind: str, kinds_in_use: set[str]) -> None:
         """`kind` is kept in the set `kinds_in_use` as long as there are deadlines."""
         self._kind, self._kinds_in_use = kind, kinds_in_use
-        self.entries: dict[int, tuple[int, int]] = {}
-        """Maps the number of each object to its deadline and its number."""
-        self._heap: list[tuple[int, int]] = []  # also contains stale tuples, which are no longer in `entries`
+        self.entries: dict[int, Record] = {}
+        """The record of each object, by its number."""
+        self._heap: list[Record] = []  # also contains stale records, which are no longer in `entries`
         self.earliest = NEVER
         """The earliest deadline, or `NEVER`. Any thread may read this."""
 
     def get(self, number: int) -> int | None:
         """Return an object's deadline, or None if it has none. Thread-safe."""
         entry = self.entries.get(number)
-        return None if entry is None else entry[0]
+        return None if entry is None or entry.at == NEVER else entry.at
 
-    def set(self, number: int, deadline: int | None) -> None:
+    def set(self: Deadlines[Deadline], number: int, deadline: int | None) -> None:
         """Set or remove a deadline."""
         if deadline is None:
-            self.entries.pop(number, None)
+            self.remove(number)
         else:
-            entry = self.entries[number] = (min(deadline, LATEST), number)
-            heapq.heappush(self._heap, entry)
+            self.put(Deadline(min(deadline, LATEST), number))
+
+    def put(self, entry: Record) -> None:
+        """Add or replace the record of an object."""
+        self.entries[entry.number] = entry
+        heapq.heappush(self._heap, entry)
+        self._changed()
+
+    def remove(self, number: int) -> None:
+        """Remove an object's deadline, if it has one."""
+        self.entries.pop(number, None)
         self._changed()
 
     def remove_all(self, numbers: Iterable[int]) -> None:
@@ -53,30 +92,39 @@ class Deadlines:
             del self.entries[number]
         self._changed()
 
+    def load(self, entries: dict[int, Record]) -> None:
+        """Replace all records. This takes ownership of `entries`."""
+        self.entries = entries
+        self._rebuild_heap()
+        self._changed()
+
+    def _rebuild_heap(self) -> None:
+        heap = list(self.entries.values())
+        heapq.heapify(heap)
+        self._heap, stale = heap, self._heap
+        free(stale)
+
     def _changed(self) -> None:
-        if self.entries:
-            self._kinds_in_use.add(self._kind)
-        else:
-            self._kinds_in_use.discard(self._kind)
-        # Rebuild the heap while that is still faster than skipping its stale tuples.
+        # Rebuild the heap while that is still faster than skipping its stale records.
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
-            heap = list(self.entries.values())
-            heapq.heapify(heap)
-            self._heap, stale = heap, self._heap
-            free(stale)
+            self._rebuild_heap()
         heap = self._heap
-        while heap and self.entries.get(heap[0][1]) is not heap[0]:
+        while heap and self.entries.get(heap[0].number) is not heap[0]:
             heapq.heappop(heap)
-        self.earliest = heap[0][0] if heap else NEVER
+        self.earliest = heap[0].at if heap else NEVER
+        if self.earliest == NEVER:
+            self._kinds_in_use.discard(self._kind)
+        else:
+            self._kinds_in_use.add(self._kind)
 
     def due(self, milliseconds: int) -> Iterator[tuple[int, int]]:
         """Yield the deadlines up to this time in order, each with its object's number. Nothing may change meanwhile."""
         heap = self._heap
-        candidates = [(heap[0], 0)] if heap else []  # in a heap, no tuple is earlier than its parent
-        while candidates and candidates[0][0][0] <= milliseconds:
+        candidates = [(heap[0], 0)] if heap else []  # in a heap, no record is earlier than its parent
+        while candidates and candidates[0][0].at <= milliseconds:
             entry, index = heapq.heappop(candidates)
-            if self.entries.get(entry[1]) is entry:
-                yield entry
+            if self.entries.get(entry.number) is entry:
+                yield entry.at, entry.number
             for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
                 heapq.heappush(candidates, (heap[child], child))
 
@@ -88,8 +136,10 @@ class ClusterClock:
         self.now = 0
         self.deadlines: set[str] = set()
         """The kinds of object that have deadlines. Any thread may check whether it is empty."""
-        self.keys, self.leases, self.jobs = (Deadlines(kind, self.deadlines) for kind in ("keys", "leases", "jobs"))
-        self.tokens = Deadlines("tokens", self.deadlines)
+        self.keys: Deadlines[ExpiringKey] = Deadlines("keys", self.deadlines)
+        self.leases: Deadlines[Deadline] = Deadlines("leases", self.deadlines)
+        self.jobs: Deadlines[Deadline] = Deadlines("jobs", self.deadlines)
+        self.tokens: Deadlines[Deadline] = Deadlines("tokens", self.deadlines)
 
     @property
     def _earliest(self) -> int:

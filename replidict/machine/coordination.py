@@ -21,14 +21,15 @@ import heapq
 import sys
 from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
+from typing_extensions import override
 
 from replidict.machine import commands as cmd
 from replidict.machine.access.tokens import SESSION_ROW, TOKEN_ROW, TokenTable
 from replidict.machine.clock import ClusterClock
-from replidict.machine.leases import LeaseTable
+from replidict.machine.leases import DEADLINE_ROW, LeaseTable, LoadedDeadlines, encode_deadline
 from replidict.machine.locks import LockTable, Ticket
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import QueueTable
@@ -69,12 +70,12 @@ class CoordinationState:
         self.expired = 0
         """How many keys and leases this node has seen expire."""
         self.changed_earlier: dict[str, bytes | None] = {}
-        """Rows that have changed since the last `take_changes`, and were encoded before their keys were cleared."""
+        """Rows of jobs that have changed since the last `take_changes`, encoded before their keys were cleared."""
         self.limit = sys.maxsize
         """The size of a piece at the cluster's feature level."""
         self._budget = self.limit
         self._has_level_4 = self._has_level_5 = self._has_level_6 = False
-        self.load({}, {})
+        self.load({}, LoadedDeadlines(), {})
 
     def use_level(self, level: int) -> None:
         """Follow the rules of this feature level."""
@@ -108,7 +109,7 @@ class CoordinationState:
         self.expired += len(piece.keys) + len(piece.leases)
         self._end(piece, "expire")
         for position in self._orphans[-self.limit :]:
-            self.dirty.add(f"deadline:{position}")
+            self.leases.delete_orphan(position)
             self.queues.dirty_jobs.add(position)
         del self._orphans[-self.limit :]
 
@@ -239,8 +240,7 @@ class CoordinationState:
             self.forget_keys(positions)
         elif self.leases.expiring or self.queues.jobs:
             # Which rows become orphans must not depend on when this node last called `take_changes`.
-            self.changed_earlier = self.changed_rows
-            self.dirty.clear()
+            self.changed_earlier |= self.queues.changed_jobs()
             self.queues.dirty_jobs.clear()
             cleared = list(positions)
             expiring, jobs = self.leases.orphan(paced(cleared)), self.queues.orphan(paced(cleared))
@@ -253,6 +253,8 @@ class CoordinationState:
     def changed_rows(self) -> dict[str, bytes | None]:
         """The rows that have changed, by name, with None for each removed row."""
         rows = self.changed_earlier | self.queues.changed_jobs()
+        if self.leases.replaced:
+            rows |= self.leases.changed_deadlines()
         for name in paced(self.dirty):
             rows[name] = self._row(name)
         return rows
@@ -266,16 +268,14 @@ class CoordinationState:
                 return self.queues.row(kind, name)
             case "lease":
                 return self.leases.lease_row(int(name))
-            case "deadline":
-                return self.leases.deadline_row(int(name))
             case "lock":
                 return self.locks.row(name)
             case "clock":
                 return msgspec.msgpack.encode(self.clock.now)
         return msgspec.msgpack.encode(self.locks.token)
 
-    def load(self, rows: Mapping[str, bytes], items: Mapping[Hashable, Item]) -> None:
-        """Replace everything with the content of these rows, which belong to a dict with these `items`."""
+    def load(self, rows: Mapping[str, bytes], deadlines: LoadedDeadlines, items: Mapping[Hashable, Item]) -> None:
+        """Replace everything with these rows and deadlines, which belong to a dict with these `items`."""
         self.dirty.clear()
         self.requests.clear()
         self.changed_earlier = {}
@@ -290,13 +290,65 @@ class CoordinationState:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
         locks.load(_named("lock:", rows), token)
-        deadlines, jobs = dict(_numbered("deadline:", rows)), dict(_numbered("job:", rows))
-        keys = {item.position: key for key, item in items.items()} if deadlines or jobs else {}
-        self._orphans = sorted((deadlines.keys() | jobs.keys()) - keys.keys())
+        jobs = dict(_numbered("job:", rows))
+        keys = {item.position for item in items.values()} if jobs else set()
+        self._orphans = sorted(deadlines.orphans.keys() | (jobs.keys() - keys))
         queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
-        leases.load(_numbered("lease:", rows), _with_key(deadlines, keys), keys)
+        leases.load(_numbered("lease:", rows), deadlines)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock, self.leases, self.locks, self.queues, self.tokens = clock, leases, locks, queues, tokens
+
+
+class SystemRows(Mapping[str, bytes]):
+    """All named rows, as of the last `take_changes`. Those with the deadlines of keys are encoded on demand."""
+
+    def __init__(self, encoded: dict[str, bytes], leases: LeaseTable) -> None:
+        self.encoded = encoded
+        """All rows but the deadlines of keys."""
+        self._leases = leases
+        self.follow({})
+
+    def follow(self, changed: Mapping[str, bytes | None]) -> None:
+        """Catch up with the state, given the rows that have changed."""
+        for name, data in paced(changed.items()):
+            if data is None:
+                self.encoded.pop(name, None)
+            elif not name.startswith(DEADLINE_ROW):
+                self.encoded[name] = data
+        leases = self._leases
+        leases.replaced.clear()
+        self.count = len(self.encoded) + len(leases.expiring) + len(leases.orphans)
+
+    def copy(self) -> dict[str, bytes]:
+        """Return all rows."""
+        leases, rows = self._leases, self.encoded.copy()
+        for position, record in paced({**leases.expiring, **leases.orphans, **leases.replaced}.items()):
+            if record is not None:
+                rows[f"{DEADLINE_ROW}{position}"] = encode_deadline(record)
+        return rows
+
+    @override
+    def get(self, name: str, default: Any = None) -> Any:
+        if not name.startswith(DEADLINE_ROW):
+            return self.encoded.get(name, default)
+        leases, position = self._leases, int(name.removeprefix(DEADLINE_ROW))
+        record = leases.replaced[position] if position in leases.replaced else leases.record_at(position)
+        return default if record is None else encode_deadline(record)
+
+    @override
+    def __getitem__(self, name: str) -> bytes:
+        data: bytes | None = self.get(name)
+        if data is None:
+            raise KeyError(name)
+        return data
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+    @override
+    def __len__(self) -> int:
+        return self.count
 
 
 def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:

@@ -16,7 +16,7 @@ Rules:
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from typing import Any
 from zlib import crc32
@@ -77,20 +77,24 @@ def digest_of(rows: int, revision: int, next_position: int) -> bytes:
 class StateDigest:
     """The sum of the hashes of all rows of a state machine."""
 
-    def __init__(
-        self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}, system_rows: Mapping[str, bytes] = {}
-    ) -> None:
-        """The arguments contain all rows of the state."""
+    def __init__(self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}) -> None:
+        """The state's named rows must then be passed through `add_system_rows`."""
         self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
         self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
         self._deleted: list[Item] = []  # the removed items that `_keys` still includes
         # session hashes included in `_others`, by session number
         self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
-        self._others = sum(self._sessions.values()) + sum(system_row_hash(*row) for row in system_rows.items())
+        self._others = sum(self._sessions.values())
         self._changed_sessions: dict[int, Session | None] = {}
         self._system_rows_before: dict[str, bytes | None] = {}
         self._system_rows_after: dict[str, bytes | None] = {}
         self._bytes = 0
+
+    def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
+        """Hash the named rows of a state that is being loaded, and yield them."""
+        for row in rows:
+            self._others += system_row_hash(*row)
+            yield row
 
     @property
     def behind(self) -> bool:

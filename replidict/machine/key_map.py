@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import heapq
 import weakref
-from collections.abc import Callable, Collection, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
@@ -32,7 +32,8 @@ from replidict.machine.equality import canonical_key, canonical_key_of, canonica
 from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
 from replidict.machine.key_range import KeyRange
 from replidict.machine.key_runs import KeyRuns
-from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
+from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal, StoredKey, compact_key
+from replidict.machine.size.weights import weights_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 from replidict.runtime.long_work import free, paced
 
@@ -275,17 +276,29 @@ def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
     return tuple(map(call, functions))
 
 
-MakeItem: TypeAlias = Callable[[bytes, bytes, int, int], Item]
+MakeItem: TypeAlias = Callable[[StoredKey, bytes, int, int], Item]
 
 
-def items_of(rows: Iterable[tuple[int, bytes, bytes, int]], make_item: MakeItem = Item) -> dict[Hashable, Item]:
-    """Build a map from rows of (position, key, value, revision). Raises `EncodingError` if a key can't be decoded."""
+def items_of(
+    rows: Iterable[tuple[int, bytes, bytes, int]], make_item: MakeItem = Item, known: Mapping[Hashable, Item] = {}
+) -> dict[Hashable, Item]:
+    """Build a map from rows of (position, key, value, revision). Raises `EncodingError` if a key can't be decoded.
+
+    Items that are equal to those in `known` are shared with that map, which another thread may be changing.
+    """
     items: dict[Hashable, Item] = {}
-    for position, key, value, revision in rows:
+    revision = 0
+    for position, encoded, value, written in rows:
         try:
-            items[canonical_key(key)] = make_item(key, value, revision, position)
+            key = canonical_key(encoded)
         except EncodingError as error:
-            raise EncodingError(f"{brief(key)}, in row {position}: {error}") from error
+            raise EncodingError(f"{brief(encoded)}, in row {position}: {error}") from error
+        if written != revision:  # keys that were written together share one int, as they did then
+            revision = written
+        item = make_item(compact_key(key, encoded), value, revision, position)
+        if known and (same := known.get(key)) is not None and same == item:
+            item, key = same, same.share_key(key)
+        items[key] = item
     return items
 
 
@@ -295,19 +308,14 @@ def by_actual_keys(items: dict[Hashable, Item], plain: bool) -> Mapping[Hashable
     return items if plain else FrozenView(items, plain=False)
 
 
-def content_bytes(items: Collection[Item]) -> int:
-    """Return what these items add to `KeyMap.content_bytes`."""
-    return sum(2 * len(item.key) + len(item.value) for item in paced(items))
-
-
 class KeyMap:
     """The map, its revision, and the changes since the last `take_changes`."""
 
     def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         self.items: dict[Hashable, Item] = {}
-        self.content_bytes = 0
-        """The size of the encoded keys and values. Keys count twice, because the map also has them decoded. `mirror`
-        does not update this."""
+        self.weights = weights_at(1)
+        self.item_bytes = 0
+        """What the keys and values add to the size of the dict. `mirror` does not update this."""
         self.plain = True
         """Whether every key is its own canonical key (see `equality`), so that `items` contains the actual keys."""
         self.readable = self.items
@@ -454,7 +462,7 @@ class KeyMap:
             self.plain = False
         self.revision += 1
         present = self.items.get(key)
-        item = self.make_item(present, encoded, value, keeps)
+        item = self.make_item(present, key, encoded, value, keeps)
         if self._views:
             self._views.keep(key, present, item)
         self.items[key] = item
@@ -474,29 +482,29 @@ class KeyMap:
         if self.key_index is not None and not self.key_index.note(changes):
             self.key_index = None
 
-    def make_item(self, present: Item | None, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
+    def make_item(self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
         """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
         `keeps`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
         if present is None:
-            position, previous, written = self.next_position, None, 0
+            stored, position, previous, written = compact_key(key, encoded), self.next_position, None, 0
             self.next_position += 1
-            self.content_bytes += 2 * len(encoded) + len(value)
+            self.item_bytes += self.weights.key(stored) + len(value)
         else:
-            encoded, position, previous, written = present.key, present.position, present.value, present.revision
-            self.content_bytes += len(value) - len(previous)
+            stored, position, previous, written = present.stored_key, present.position, present.value, present.revision
+            self.item_bytes += len(value) - len(previous)
             if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
             if self.coordination.queues.held and value != previous:
                 self.coordination.queues.overwritten(position)
-        change = KeyChange(position, encoded, value, self.revision, previous, "set", written)
+        change = KeyChange(position, stored, value, self.revision, previous, "set", written)
         self._changes.rows.append(change)
         self._events.append(change)
-        return Item(encoded, value, self.revision, position)
+        return Item(stored, value, self.revision, position)
 
     def make_items(
         self, keys: list[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
     ) -> dict[Hashable, Item | None]:
-        """Make the items for many keys, like `make_item` but without a function call per key."""
+        """Make the items for many keys, like `make_item` but with fewer function calls."""
         made: dict[Hashable, Item | None] = {}
         items, position = self.items, self.next_position
         expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
@@ -505,22 +513,22 @@ class KeyMap:
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
-                at, previous, written = position, None, 0
+                stored, at, previous, written = compact_key(key, encoded), position, None, 0
                 position += 1
-                added += 2 * len(encoded) + len(value)
+                added += self.weights.key(stored) + len(value)
             else:
-                encoded, at, previous, written = present.key, present.position, present.value, present.revision
+                stored, at, previous, written = present.stored_key, present.position, present.value, present.revision
                 added += len(value) - len(previous)
                 if expiring:
                     detach(at)
                 if held and value != previous:
                     self.coordination.queues.overwritten(at)
-            made[key] = Item(encoded, value, revision, at)
-            changes.append(KeyChange(at, encoded, value, revision, previous, "set", written))
+            made[key] = Item(stored, value, revision, at)
+            changes.append(KeyChange(at, stored, value, revision, previous, "set", written))
         self._changes.rows += changes
         self._events += changes
         self.next_position = position
-        self.content_bytes += added
+        self.item_bytes += added
         return made
 
     def remove(self, key: Hashable) -> Item | None:
@@ -542,7 +550,7 @@ class KeyMap:
         self.coordination.forget_keys(item.position for item in paced(removed))
         revision = self.revision
         changes = [
-            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision)
+            KeyChange(item.position, item.stored_key, None, revision, item.value, kind, item.revision)
             for item in paced(removed)
         ]
         self._changes.rows += changes
@@ -558,14 +566,14 @@ class KeyMap:
         removed = [*map(self.items.pop, paced(pending))]
         self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
         self.readable = at_rest
-        self.content_bytes -= content_bytes(removed)
+        self.item_bytes -= self.weights.weigh(removed)
         return removed
 
     def note_removal(self, item: Item) -> None:
         """Record that the current revision removes the key of this item. This does not change the map."""
         self.coordination.forget_keys((item.position,))
-        self.content_bytes -= 2 * len(item.key) + len(item.value)
-        change = KeyChange(item.position, item.key, None, self.revision, item.value, "delete", item.revision)
+        self.item_bytes -= self.weights.key(item.stored_key) + len(item.value)
+        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "delete", item.revision)
         self._changes.rows.append(change)
         self._events.append(change)
 

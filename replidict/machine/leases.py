@@ -7,6 +7,7 @@ Rules:
 2. On disk, the row with a key's deadline also names the key's lease. The row of a lease does not list its keys.
 3. A lease is no longer open once the clock has reached its deadline, even if some of its keys have yet to be removed.
    It can't be renewed, so a lease never goes on with only a part of its keys.
+4. The row with a key's deadline is not kept in memory. It is encoded from the key's record whenever it is needed.
 """
 
 from __future__ import annotations
@@ -17,8 +18,12 @@ from itertools import islice
 import msgspec
 
 from replidict.errors import LeaseLost
-from replidict.machine.clock import ClusterClock
+from replidict.machine.clock import LATEST, NEVER, NO_LEASE, ClusterClock, ExpiringKey
+from replidict.machine.outcomes import Item
 from replidict.runtime.long_work import paced
+
+DEADLINE_ROW = "deadline:"
+"""How the name of the row with a key's deadline begins. The key's position follows."""
 
 
 class LeaseRecord(msgspec.Struct):
@@ -41,13 +46,6 @@ class LeaseRecord(msgspec.Struct):
         return list(islice(filter(self.keys.__contains__, reversed(self.descending)), count))
 
 
-class ExpiringKey(msgspec.Struct, gc=False):
-    """A key that expires, and its lease, if any."""
-
-    key: Hashable
-    lease: int | None
-
-
 class _LeaseRow(msgspec.Struct, array_like=True):
     ttl_ms: int
     deadline: int
@@ -59,17 +57,56 @@ class _DeadlineRow(msgspec.Struct, array_like=True):
     lease: int | None
 
 
-_pack = msgspec.msgpack.encode
+_pack = msgspec.msgpack.Encoder().encode
+_decode_deadline = msgspec.msgpack.Decoder(_DeadlineRow).decode
+
+
+def encode_deadline(record: ExpiringKey) -> bytes:
+    """Return the row with a key's deadline and lease."""
+    return _pack((None if record.at == NEVER else record.at, record.lease))
+
+
+class LoadedDeadlines:
+    """The records of expiring keys, as they are made from their rows. See `LeaseTable` for the attributes."""
+
+    def __init__(self) -> None:
+        self.expiring: dict[int, ExpiringKey] = {}
+        self.orphans: dict[int, ExpiringKey] = {}
+
+    def take_from(
+        self, rows: Iterable[tuple[str, bytes]], items: Mapping[Hashable, Item], known: Mapping[int, ExpiringKey]
+    ) -> Iterator[tuple[str, bytes]]:
+        """Read the deadlines among the named rows of a dict with these `items`, and yield the other rows. Records that
+        are equal to those in `known` are shared."""
+        keys: dict[int, Hashable] = {}
+        for name, data in rows:
+            if not name.startswith(DEADLINE_ROW):
+                yield name, data
+                continue
+            keys = keys or {item.position: key for key, item in items.items()}
+            position, row = int(name.removeprefix(DEADLINE_ROW)), _decode_deadline(data)
+            at = NEVER if row.deadline is None else row.deadline
+            key, records = None, self.orphans
+            if position in keys:
+                key, records = keys[position], self.expiring
+                position = items[key].position  # the same number, in an int that exists already
+            record = ExpiringKey(at, position, key, NO_LEASE if row.lease is None else row.lease)
+            same = known.get(position)
+            records[position] = same if same is not None and same == record else record
 
 
 class LeaseTable:
     """All leases by id, and all expiring keys by their position in the dict's insertion order."""
 
     def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
-        """Whenever a row changes, its name is added to `dirty`."""
+        """Whenever the row of a lease changes, its name is added to `dirty`."""
         self.open: dict[int, LeaseRecord] = {}
         """The leases that have not been removed yet. This includes those that are overdue (rule 3)."""
-        self.expiring: dict[int, ExpiringKey] = {}
+        self.expiring = clock.keys.entries
+        self.orphans: dict[int, ExpiringKey] = {}
+        """The records of cleared keys whose rows have not been deleted yet."""
+        self.replaced: dict[int, ExpiringKey | None] = {}
+        """For each key whose record has changed since the last `take_changes`, the record that it had then."""
         self.of_token: dict[str, set[int]] = {}
         """The leases of each access token that has any."""
         self._clock = clock
@@ -134,62 +171,66 @@ class LeaseTable:
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 
-    def attach(self, position: int, key: Hashable, ttl_ms: int | None, lease: int | None) -> None:
-        """Set or replace the ttl and the lease of a key."""
-        self.detach(position)
-        if ttl_ms is None and lease is None:
-            return
+    def attach(self, item: Item, key: Hashable, ttl_ms: int | None, lease: int | None) -> None:
+        """Give a ttl and a lease to a key that has neither, because it has just been stored."""
         if lease is not None:
             record = self.open[lease]
-            record.keys[position] = None
+            record.keys[item.position] = None
             record.descending.clear()
-        self.expiring[position] = ExpiringKey(key, lease)
-        self._set_deadline(position, ttl_ms)
+            self._put(item, key, ttl_ms, lease)
+        elif ttl_ms is not None:
+            self._put(item, key, ttl_ms, NO_LEASE)
 
-    def expire(self, position: int, key: Hashable, ttl_ms: int) -> None:
+    def expire(self, item: Item, key: Hashable, ttl_ms: int) -> None:
         """Set a new ttl for a key, counted from now. The key keeps its lease."""
-        self.expiring.setdefault(position, ExpiringKey(key, None))
-        self._set_deadline(position, ttl_ms)
+        present = self.expiring.get(item.position)
+        self._put(item, key, ttl_ms, NO_LEASE if present is None else present.lease_id)
 
-    def _set_deadline(self, position: int, ttl_ms: int | None) -> None:
-        self._clock.keys.set(position, None if ttl_ms is None else self._clock.now + ttl_ms)
-        self._dirty.add(f"deadline:{position}")
+    def _put(self, item: Item, key: Hashable, ttl_ms: int | None, lease_id: int) -> None:
+        at = NEVER if ttl_ms is None else min(self._clock.now + ttl_ms, LATEST)
+        self.replaced.setdefault(item.position, self.expiring.get(item.position))
+        self._clock.keys.put(ExpiringKey(at, item.position, item.share_key(key), lease_id))
 
     def detach(self, position: int) -> None:
         """Forget the deadline and the lease of a key that was removed or made permanent."""
-        expiring = self.expiring.pop(position, None)
+        expiring = self.expiring.get(position)
         if expiring is None:
             return
-        if expiring.lease is not None:
-            del self.open[expiring.lease].keys[position]
-        self._clock.keys.set(position, None)
-        self._dirty.add(f"deadline:{position}")
+        if expiring.lease_id != NO_LEASE:
+            del self.open[expiring.lease_id].keys[position]
+        self.replaced.setdefault(position, expiring)
+        self._clock.keys.remove(position)
 
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
         found = list(filter(self.expiring.__contains__, positions))
-        for position, expiring in zip(paced(found), map(self.expiring.pop, found), strict=True):
-            if expiring.lease is not None:
-                del self.open[expiring.lease].keys[position]
+        for position in paced(found):
+            self.orphans[position] = expiring = self.expiring[position]
+            if expiring.lease_id != NO_LEASE:
+                del self.open[expiring.lease_id].keys[position]
         self._clock.keys.remove_all(paced(found))
         return found
+
+    def delete_orphan(self, position: int) -> None:
+        """Delete the row that `orphan` has left for this position, if any."""
+        self.replaced.setdefault(position, self.orphans.pop(position, None))
+        if not self.orphans:
+            self.orphans.clear()  # frees the hash table
 
     def deadline(self, position: int) -> int | None:
         """Return the time on the cluster's clock at which this key expires, or None if the key is permanent."""
         expiring = self.expiring.get(position)
         if expiring is None:
             return None
-        own = self._clock.keys.get(position)
-        lease = None if expiring.lease is None else self._clock.leases.get(expiring.lease)
-        return min((each for each in (own, lease) if each is not None), default=None)
+        of_lease = self._clock.leases.entries.get(expiring.lease_id)
+        at = expiring.at if of_lease is None else min(expiring.at, of_lease.at)
+        return None if at == NEVER else at
 
     def copy(self) -> LeaseTable:
         """Return a snapshot of the deadlines. Any thread may call `deadline` on the snapshot."""
         clock = ClusterClock()
         clock.keys.entries, clock.leases.entries = self._clock.keys.entries.copy(), self._clock.leases.entries.copy()
-        copied = LeaseTable(clock, set())
-        copied.expiring = self.expiring.copy()
-        return copied
+        return LeaseTable(clock, set())
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -200,25 +241,27 @@ class LeaseTable:
             return None
         return _pack((known.ttl_ms, deadline) if known.token_id is None else (known.ttl_ms, deadline, known.token_id))
 
-    def deadline_row(self, position: int) -> bytes | None:
-        """Return the row with a key's deadline and lease, or None if the key is permanent or absent."""
-        expiring, deadline = self.expiring.get(position), self._clock.keys.get(position)
-        return None if expiring is None else _pack(_DeadlineRow(deadline, expiring.lease))
+    def record_at(self, position: int) -> ExpiringKey | None:
+        """Return the record behind the row for this position, or None if there is no such row."""
+        return self.expiring.get(position) or self.orphans.get(position)
 
-    def load(
-        self,
-        leases: Iterable[tuple[int, bytes]],
-        deadlines: Iterator[tuple[int, bytes]],
-        keys: Mapping[int, Hashable],
-    ) -> None:
-        """Load leases and deadlines from their rows. `keys` maps the position of each key to the key."""
+    def changed_deadlines(self) -> dict[str, bytes | None]:
+        """Return the rows of the `replaced` records by name, with None for each removed row."""
+        return {
+            f"{DEADLINE_ROW}{position}": None
+            if (record := self.record_at(position)) is None
+            else encode_deadline(record)
+            for position in paced(self.replaced)
+        }
+
+    def load(self, leases: Iterable[tuple[int, bytes]], deadlines: LoadedDeadlines) -> None:
+        """Load the leases from their rows, and take ownership of the `deadlines`."""
         for number, data in leases:
             lease = msgspec.msgpack.decode(data, type=_LeaseRow)
             self._add(number, LeaseRecord(lease.ttl_ms, token_id=lease.token_id))
             self._clock.leases.set(number, lease.deadline)
-        for position, data in deadlines:
-            row = msgspec.msgpack.decode(data, type=_DeadlineRow)
-            self.expiring[position] = ExpiringKey(keys[position], row.lease)
-            self._clock.keys.set(position, row.deadline)
-            if row.lease is not None:
-                self.open[row.lease].keys[position] = None
+        self.expiring, self.orphans = deadlines.expiring, deadlines.orphans
+        self._clock.keys.load(self.expiring)
+        for record in paced(self.expiring.values()):
+            if record.lease_id != NO_LEASE:
+                self.open[record.lease_id].keys[record.number] = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Hashable, Sequence
 from enum import Enum
-from typing import Any, Literal, NamedTuple, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload
 
 import msgspec
 from typing_extensions import override
@@ -88,12 +88,46 @@ def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Resu
 # The changes that a command makes: rows for the disk, and events for watches.
 
 
-class Item(msgspec.Struct, frozen=True, gc=False):
+StoredKey: TypeAlias = str | bytes
+"""An encoded key or, to save its memory, the very str that the map has as its key (see `compact_key`)."""
+
+encode_text: Callable[[str], bytes] = msgspec.msgpack.Encoder().encode
+
+
+def compact_key(key: Hashable, encoded: bytes) -> StoredKey:
+    """Return the form in which to store a key, given its canonical and its encoded form.
+
+    A str is used only if encoding it gives the same bytes again. It must also be ASCII: otherwise Python would attach a
+    copy in UTF-8 to it when it is encoded, and nothing would be saved.
+    """
+    return key if type(key) is str and key.isascii() and encode_text(key) == encoded else encoded
+
+
+class WithKey(msgspec.Struct, frozen=True, gc=False):
+    """Something with a key. A subclass declares the field `stored_key`."""
+
+    if TYPE_CHECKING:  # a field here would come first in the encoding
+
+        @property
+        def stored_key(self) -> StoredKey:
+            """The key as it is kept in memory."""
+
+    @property
+    def key(self) -> bytes:
+        """The encoded key."""
+        key = self.stored_key
+        return encode_text(key) if isinstance(key, str) else key
+
+    def share_key(self, key: Hashable) -> Hashable:
+        """Given the canonical key, return an equal one that takes no further memory, if there is one."""
+        return self.stored_key if type(self.stored_key) is str else key
+
+
+class Item(WithKey, frozen=True, gc=False):
     """A key and its value, as the map stores them."""
 
-    key: bytes
-    """The encoded key. As in `dict`, the original key is kept if an equal key of another type is written later, such
-    as True after 1."""
+    stored_key: StoredKey
+    """As in `dict`, the original key is kept if an equal key of another type is written later, such as True after 1."""
     value: bytes
     """The encoded value."""
     revision: int
@@ -102,7 +136,7 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     """The key's position in the insertion order."""
 
 
-class KeyChange(msgspec.Struct, frozen=True, gc=False):
+class KeyChange(WithKey, frozen=True, gc=False):
     """One change to one key: a row for the disk, and an event for watches. All changes that an operation makes have the
     same revision.
 
@@ -111,7 +145,7 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
     """
 
     position: int
-    key: bytes
+    stored_key: StoredKey
     """The key as it was first stored."""
     value: bytes | None
     """None if the key was removed."""
@@ -142,7 +176,7 @@ class Removal(Sequence[KeyChange]):
         if isinstance(at, slice):
             return Removal(self.items[at], self._revision)
         item = self.items[at]
-        return KeyChange(item.position, item.key, None, self._revision, item.value, "delete", item.revision)
+        return KeyChange(item.position, item.stored_key, None, self._revision, item.value, "delete", item.revision)
 
 
 MAX_CLEAR_EVENTS = 100_000

@@ -72,7 +72,7 @@ def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
         keys.revision += 1
         for each in old:
             keys.note_removal(keys.items[each])
-        item = keys.make_item(None, encode_key(key), op.value)
+        item = keys.make_item(None, key, encode_key(key), op.value)
         keys.show({**dict.fromkeys(old), key: item}, in_place=False)
     else:
         keys.store(key, encode_key(key), op.value)
@@ -204,7 +204,7 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
             op = write.operation
             series = queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
             number, key = next_entry(keys, op.prefix, series, pending)
-            pending[key] = item = keys.make_item(None, encode_key(key), op.value)
+            pending[key] = item = keys.make_item(None, key, encode_key(key), op.value)
             if isinstance(op, cmd.PutJob):
                 _add_job(keys, op, series, number, item.position)
                 continue

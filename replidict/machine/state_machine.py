@@ -28,11 +28,12 @@ from replidict.machine.access import guard
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.work import BATCH_WORK, work_of
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
-from replidict.machine.coordination import PIECE
+from replidict.machine.coordination import PIECE, SystemRows
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
-from replidict.machine.key_map import Hiding, KeyMap, MakeItem, content_bytes, items_of
+from replidict.machine.key_map import Hiding, KeyMap, MakeItem, items_of
+from replidict.machine.leases import LoadedDeadlines
 from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
     MAX_CLEAR_EVENTS,
@@ -49,6 +50,7 @@ from replidict.machine.outcomes import (
 from replidict.machine.queues import OtherEntries
 from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SizeLimit, decode_limit
 from replidict.machine.size.total import size_of
+from replidict.machine.size.weights import weights_at
 from replidict.machine.transactions import conflicts, conflicts_under, incremented, transact, transact_under
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
@@ -73,15 +75,22 @@ class LoadedState:
         next_position: int,
         system_rows: Iterable[tuple[str, bytes]] = (),
         make_item: MakeItem = Item,
+        replaces: KeyMap | None = None,
     ) -> None:
         """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
-        rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded."""
+        rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded.
+
+        What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
+        """
         self.index, self.revision, self.next_position = index, revision, next_position
-        self.items = items_of(rows, make_item)
-        self.content_bytes = content_bytes(self.items.values())
+        self.items = items_of(rows, make_item, replaces.items if replaces else {})
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
-        self.system_rows = dict(system_rows)
-        self.hashes = StateDigest(self.items.values(), self.sessions, self.system_rows)
+        self.hashes = StateDigest(self.items.values(), self.sessions)
+        self.deadlines = deadlines = LoadedDeadlines()
+        known = replaces.coordination.leases.expiring if replaces else {}
+        self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
+        self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
+        self.item_bytes = weights_at(_level_in(self.other_rows)).weigh(self.items.values())
 
     def digest(self) -> bytes:
         """Return the digest of the state."""
@@ -100,7 +109,7 @@ class StateMachine(KeyMap):
         self.refused_as_full = 0
         """How many operations this node has seen the limit refuse."""
         self._near_limit: SizeLimit | None = None  # the limit, if the current batch may reach it
-        self.system_rows: dict[str, bytes] = {}
+        self.system_rows = SystemRows({}, self.coordination.leases)
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
         self.digested = (0, b"")
         """The last index for which the digest was computed, and the digest."""
@@ -131,10 +140,11 @@ class StateMachine(KeyMap):
         """Replace the whole state. The state machine takes ownership of `state`, and does not copy it."""
         self._show_hidden()
         self._load_keys(state.items, state.revision, state.next_position)
-        self.content_bytes = state.content_bytes
-        self.sessions, self.system_rows = state.sessions, state.system_rows
-        self.use_settings(self.system_rows)
-        self.coordination.load(self.system_rows, self.items)
+        self.item_bytes = state.item_bytes
+        self.sessions = state.sessions
+        self.use_settings(state.other_rows)
+        self.coordination.load(state.other_rows, state.deadlines, self.items)
+        self.system_rows = SystemRows(state.other_rows, self.coordination.leases)
         for sizes in self.coordination.tokens.sessions.values():
             sizes.update({number: _kept_by(self.sessions[number]) for number in sizes if number in self.sessions})
         self.applied_index = state.index
@@ -145,7 +155,8 @@ class StateMachine(KeyMap):
 
     def use_settings(self, rows: Mapping[str, bytes]) -> None:
         """Take over the `SETTINGS` among these system rows."""
-        self.level = _LEVEL.decode(rows["level"]) if "level" in rows else 1
+        self.level = _level_in(rows)
+        self.weights = weights_at(self.level)
         self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
         self._fully_labelled = "fully_labelled" in rows
         self.size_limit = decode_limit(rows[LIMIT_ROW]) if LIMIT_ROW in rows else None
@@ -163,7 +174,12 @@ class StateMachine(KeyMap):
         taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
         coordination = self.coordination
-        if coordination.dirty or coordination.queues.dirty_jobs or coordination.changed_earlier:
+        if (
+            coordination.dirty
+            or coordination.leases.replaced
+            or coordination.queues.dirty_jobs
+            or coordination.changed_earlier
+        ):
             taken.system_rows.update(coordination.changed_rows)
             taken.requests = tuple(coordination.requests)
             coordination.dirty.clear()
@@ -174,12 +190,9 @@ class StateMachine(KeyMap):
             taken.retimed, self._retimed = tuple(self._retimed), []
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.system_rows)
-        for name, data in paced(taken.system_rows.items()):
-            if data is None:
-                self.system_rows.pop(name, None)
-            else:
-                self.system_rows[name] = data
-        taken.system_row_count = len(self.system_rows)
+        if taken.system_rows:
+            self.system_rows.follow(taken.system_rows)
+        taken.system_row_count = self.system_rows.count
         self._changes = Changes()
         return taken
 
@@ -190,7 +203,8 @@ class StateMachine(KeyMap):
         if self._token_work >= BATCH_WORK // 2:
             return True
         coordination = self.coordination
-        return len(self._changes.rows) + len(coordination.dirty) + len(coordination.queues.dirty_jobs) >= PIECE
+        named = len(coordination.dirty) + len(coordination.leases.replaced) + len(coordination.queues.dirty_jobs)
+        return len(self._changes.rows) + named >= PIECE
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
@@ -295,6 +309,9 @@ class StateMachine(KeyMap):
             self._changes.system_rows["fully_labelled"] = msgspec.msgpack.encode(True)
         if level > self.level:
             self.level = level
+            if self.weights != weights_at(level):
+                self.weights = weights_at(level)
+                self.item_bytes = self.weights.weigh(self.items.values())
             self.coordination.use_level(level)
             self._changes.system_rows["level"] = _LEVEL_BYTES(level)
             if identity:
@@ -521,7 +538,7 @@ class StateMachine(KeyMap):
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
-            self.content_bytes = 0
+            self.item_bytes = 0
             self.coordination.forget_all_keys()
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
@@ -571,7 +588,7 @@ class StateMachine(KeyMap):
         is_new = key not in self.items
         value = self._increment(op)
         if is_new and isinstance(value, bytes):
-            self.coordination.leases.attach(self.items[key].position, key, op.ttl_ms, None)
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None)
         return value
 
     # -- operations for expiry and fencing --
@@ -584,7 +601,7 @@ class StateMachine(KeyMap):
         result = _PERFORM[type(op.operation)](self, op.operation)
         if self.revision != before:
             key = canonical_key(op.operation.key)
-            leases.attach(self.items[key].position, key, op.ttl_ms, op.lease)
+            leases.attach(self.items[key], key, op.ttl_ms, op.lease)
         return result
 
     def _fenced(self, op: cmd.Fenced) -> cmd.Result:
@@ -599,9 +616,13 @@ class StateMachine(KeyMap):
         if op.ttl_ms is None:
             self.coordination.leases.detach(item.position)
         else:
-            self.coordination.leases.expire(item.position, key, op.ttl_ms)
+            self.coordination.leases.expire(item, key, op.ttl_ms)
         self._retimed.append(key)
         return True
+
+
+def _level_in(rows: Mapping[str, bytes]) -> int:
+    return _LEVEL.decode(rows["level"]) if "level" in rows else 1
 
 
 def _kept_by(session: Session) -> int:

@@ -206,9 +206,9 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if present is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
         if value is not None:
-            pending[key] = item = keys.make_item(present, encoded, value, keeps)
+            pending[key] = item = keys.make_item(present, key, encoded, value, keeps)
             if expiring is not None:
-                leases.attach(item.position, key, expiring.ttl_ms, expiring.lease)
+                leases.attach(item, key, expiring.ttl_ms, expiring.lease)
         elif present is not None:
             pending[key] = None
             keys.note_removal(present)

@@ -6,8 +6,8 @@ Rules:
    in the report on its links.
 2. The leader appends the limits of all members whenever they differ from those in the state. An absent member keeps
    its last limit until it is removed, because it must be able to come back and catch up.
-3. A member holds the dict twice while it installs a snapshot, so its share is less than half. A node without an address
-   never gets a snapshot.
+3. While a member installs a snapshot, it holds the keys that have changed twice. That may be all of them, so its share
+   is less than half. A node without an address never gets a snapshot.
 4. The watch history may also use the room that the dict doesn't need yet. So on a small machine, it is shorter than its
    default only while the dict is large.
 5. The limits follow directly on the entry that raises the level, or that begins a term, if all members have reported by
@@ -26,12 +26,14 @@ from replidict.node.feature_level import FeatureLevel
 from replidict.options import NO_NETWORK, MiB, Options
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
-from replidict.storage.log import MEMORY_BYTES
 
 logger = Logger(__name__)
 
 RESERVE = 128 * MiB
 """The memory that is set aside for the interpreter, the stacks of its threads, and the buffers for disk and network."""
+
+LOG_RESERVE = 32 * MiB
+"""The most that is set aside for log entries: the cached ones, and those that the state table doesn't include yet."""
 
 HISTORY_SHARE, LOG_SHARE = 1 / 16, 1 / 32
 """The shares of the memory for the watch history of a full dict (rule 4), and for the log entries in memory."""
@@ -55,7 +57,7 @@ def fitted(options: Options, memory: int, address: str) -> Options:
 
 
 def _default_limit(options: Options, memory: int, address: str) -> int:
-    caches = min(options.history_bytes, memory * HISTORY_SHARE) + min(MEMORY_BYTES, memory * LOG_SHARE)
+    caches = min(options.history_bytes, memory * HISTORY_SHARE) + min(LOG_RESERVE, memory * LOG_SHARE)
     share = (memory - RESERVE - caches) * (SHARE_ALONE if address == NO_NETWORK else SHARE)
     return min(int(max(share, memory * LEAST_SHARE)), 2**40 - 1)
 

@@ -108,7 +108,9 @@ class Engine(SyncObj):
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
         self.keep_alive = KeepAlive(state, outbox, self.elections)
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
-        self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart_from_snapshot, background)
+        self.snapshots = InstallSnapshot(
+            state, outbox, self.elections, machine, self._restart_from_snapshot, background
+        )
         self.digest_comparison = DigestComparison(state, machine.digest, machine.digest_is_slow)
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)

@@ -30,12 +30,14 @@ from pathlib import Path
 from typing import BinaryIO
 
 from replidict.errors import StorageError
-from replidict.machine.state_machine import LoadedState
+from replidict.machine.outcomes import Item
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.progress import no_progress
 from replidict.runtime.threads import Background, Call
 from replidict.storage import log, snapshot
 from replidict.storage.directory import is_damage, private, remove, spare_reserve
@@ -73,11 +75,13 @@ class InstallSnapshot:
         state: RaftState,
         outbox: Outbox,
         elections: Elections,
+        machine: StateMachine,
         restart: Callable[[LoadedState], None],
         background: Background,
     ) -> None:
-        """`restart` loads the state of a snapshot that was just installed. Snapshots are created and checked by
-        `background`."""
+        """`restart` loads the state of a snapshot that was just installed into `machine`. Snapshots are created and
+        checked by `background`."""
+        self._machine = machine
         self._state, self._outbox, self._elections = state, outbox, elections
         self._restart, self._background, self._directory = restart, background, state.directory
         self._making: Call[Snapshot] | None = None
@@ -307,7 +311,9 @@ class InstallSnapshot:
             incoming.take(message.data)
             if incoming.offset >= message.total_bytes:
                 incoming.file.close()
-                incoming.checking = self._background.submit(snapshot.load, incoming.path)
+                incoming.checking = self._background.submit(
+                    snapshot.load, incoming.path, no_progress, Item, self._machine
+                )
                 return
         self._answer(peer, message, offset=incoming.offset)
 

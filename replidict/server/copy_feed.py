@@ -499,7 +499,7 @@ class CopyFeed(ABC, Generic[Served]):
     def _begin_state(self, process: Served) -> None:
         machine, applied = self._node.machine, self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
-        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, dict(machine.system_rows))
+        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, machine.system_rows.copy())
         self._send(process, header)
         rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
         process.rows = in_parts(rows, _size_of, CHUNK_BYTES)

@@ -562,7 +562,7 @@ class RequestHandler:
             lambda: (
                 machine.pairs(),
                 machine.coordination.leases.copy(),
-                machine.system_rows.copy(),
+                machine.system_rows.encoded.copy(),
                 self._node.cluster_clock.now(),
             )
         )

@@ -25,7 +25,7 @@ from replidict.storage.schema import Damage, LogStart, checked, has_large, log_c
 # 3. An entry is dropped from memory only after this node has applied it. So most reads of the log don't need the disk.
 
 
-MEMORY_BYTES = 32 * 1024 * 1024
+MEMORY_BYTES = 8 * 1024 * 1024
 """The size limit of the entries cached in memory for slightly lagging followers, in bytes. Above this limit, applied
 entries are evicted until the cache is down to half of it."""
 

@@ -21,7 +21,7 @@ from replidict.machine import digest
 from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import Series
-from replidict.machine.state_machine import LoadedState
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import directory, schema
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
@@ -185,9 +185,11 @@ def describe(path: Path) -> Snapshot:
     return _read(path, lambda db, applied: None)[0]
 
 
-def load(path: Path, progress: Progress = no_progress, make_item: MakeItem = Item) -> tuple[Snapshot, LoadedState]:
+def load(
+    path: Path, progress: Progress = no_progress, make_item: MakeItem = Item, replaces: StateMachine | None = None
+) -> tuple[Snapshot, LoadedState]:
     """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
-    return _read(path, lambda db, applied: load_state(db, applied, progress, make_item))
+    return _read(path, lambda db, applied: load_state(db, applied, progress, make_item, replaces))
 
 
 def _read(

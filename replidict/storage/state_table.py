@@ -16,7 +16,7 @@ from replidict.errors import EncodingError
 from replidict.machine.codec import encode_large
 from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
-from replidict.machine.state_machine import LoadedState
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
@@ -356,7 +356,11 @@ def _pages(changes: Changes) -> set[int]:
 
 
 def load_state(
-    db: sqlite3.Connection, applied: schema.Applied, progress: Progress = no_progress, make_item: MakeItem = Item
+    db: sqlite3.Connection,
+    applied: schema.Applied,
+    progress: Progress = no_progress,
+    make_item: MakeItem = Item,
+    replaces: StateMachine | None = None,
 ) -> LoadedState:
     """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match
     `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
@@ -369,10 +373,11 @@ def load_state(
             next_position=applied.next_position,
             system_rows=read_system_rows(db),
             make_item=make_item,
+            replaces=replaces,
         )
     except EncodingError as error:
         raise Damage(f"a key can't be read: {error}") from error
-    compare(applied, len(state.items), len(state.sessions), len(state.system_rows), state.digest())
+    compare(applied, len(state.items), len(state.sessions), state.system_row_count, state.digest())
     return state
 
 

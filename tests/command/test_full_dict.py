@@ -30,7 +30,7 @@ def test_the_command(full: Dict) -> None:
     """A write exits with status 5, as on a full disk, and `status` shows the size."""
     for done in (run(full, "set", "b", "1"), run(full, "import", "-", given=json.dumps({"b": 1}).encode())):
         assert (done.exit_code, "the dict is full" in done.stderr) == (5, True), done.output
-    assert " 9.9 KiB of at most 10.0 KiB (98%)\n" in out(full, "status")
+    assert " 9.8 KiB of at most 10.0 KiB (98%)\n" in out(full, "status")
 
 
 def test_http(full: Dict) -> None:
@@ -38,7 +38,7 @@ def test_http(full: Dict) -> None:
     with client_of(full) as client:
         assert "Delete keys" in assert_problem(client.put("/kv/b", content=b"1"), "dict-full", 507)
         metrics = client.get("/metrics").text.splitlines()
-    assert {"replidict_dict_bytes 10107.0", "replidict_max_dict_bytes 10240.0"} <= set(metrics)
+    assert {"replidict_dict_bytes 10064.0", "replidict_max_dict_bytes 10240.0"} <= set(metrics)
 
 
 @pytest.mark.parametrize(

@@ -345,7 +345,8 @@ def compare(log: Log, model: Model) -> None:
         assert [each.request for each in queue] == [t.request for t in model.queues[name]]
     deadlines = [*model.deadlines.values(), *(deadline for _, deadline in model.leases.values())]
     assert coordination.clock.next_deadline == min(deadlines, default=None)
-    assert len(coordination.clock.keys.entries) + len(coordination.clock.leases.entries) == len(deadlines)
+    timed = [at for at in coordination.leases.expiring if coordination.clock.keys.get(at) is not None]
+    assert len(timed) + len(coordination.clock.leases.entries) == len(deadlines)
     assert bool(coordination.clock.deadlines) == bool(deadlines)
 
 

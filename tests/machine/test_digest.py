@@ -45,12 +45,13 @@ def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[
 
 def test_the_digest_is_the_same_everywhere() -> None:
     """The digest of a state is the same in every release, because nodes with different digests would stop (rule 3)."""
-    state = StateDigest(
+    digest = digest_with(
         [Item(encode_key("key"), encode("value"), 7, 3), Item(encode_key(("a", 1)), b"x" * 5_000, 8, 4)],
         {5: Session(2, 9, ((1, [True, 7, b"bytes", None, [b"a", b"b"]]), (2, ["LockLost: in words"])))},
         {"level": b"\x02"},
+        (8, 5),
     )
-    assert digest_of(state.settle(), 8, 5).hex() == "d8c400adedc07df9a2d7e5f658f11d3b"
+    assert digest.hex() == "d8c400adedc07df9a2d7e5f658f11d3b"
 
 
 ITEM = Item(encode_key("key"), encode("value"), 7, 3)
@@ -64,12 +65,19 @@ def digest_with(
     system_rows: Mapping[str, bytes] = {"token": b"\x01"},
     counters: tuple[int, int] = (7, 4),
 ) -> bytes:
-    return digest_of(StateDigest(items, sessions, system_rows).settle(), *counters)
+    state = StateDigest(items, sessions)
+    assert dict(state.add_system_rows(system_rows.items())) == system_rows
+    return digest_of(state.settle(), *counters)
 
 
 def test_any_difference_changes_the_digest() -> None:
     """Every key, value, revision, position, session, reply, system row and counter affects the digest."""
-    items: list[dict[str, Any]] = [{"key": b"\xa3kez"}, {"value": b"\xa5valuf"}, {"revision": 6}, {"position": 2}]
+    items: list[dict[str, Any]] = [
+        {"stored_key": b"\xa3kez"},
+        {"value": b"\xa5valuf"},
+        {"revision": 6},
+        {"position": 2},
+    ]
     replies = [((1, [False, 7]), (2, ["LockLost: gone"])), ((1, [True, 7]), (2, ["LeaseLost: gone"]))]
     sessions: list[dict[str, Any]] = [{"sequence": 3}, {"used": 8}, *({"replies": each} for each in replies)]
     others = [

@@ -12,13 +12,13 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.queues import key_of, text_bytes
 from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SHORT_ERROR
-from replidict.machine.size.total import EXPIRY_BYTES, JOB_BYTES, KEY_BYTES, size_of
+from replidict.machine.size.total import JOB_BYTES, size_of
 from replidict.machine.state_machine import StateMachine
 from tests.support.state_machine import apply_next, do, inc, opened, perform, reloaded
 
 LEASE = 1
 
-_keys = st.sampled_from(["a", "bb", 1, 1.0, key_of("q/", 1), key_of("q/", 2), key_of("s/", 1)]).map(encode_key)
+_keys = st.sampled_from(["a", "bb", "é", 1, 1.0, key_of("q/", 1), key_of("q/", 2), key_of("s/", 1)]).map(encode_key)
 _values = st.sampled_from([1, 127, 2**70, "v", "v" * 900, "w" * 900, "v" * 3000]).map(encode)
 _requests, _ttls, _names = st.integers(1, 3), st.none() | st.just(50), st.sampled_from(["x", "y"])
 _puts = st.builds(cmd.Put, _keys, _values)
@@ -82,10 +82,10 @@ def limit(machine: StateMachine, most: int) -> StateMachine:
     return machine
 
 
-def prepared(*operations: cmd.Operation) -> StateMachine:
+def prepared(*operations: cmd.Operation, level: int = 6) -> StateMachine:
     """Return a state machine with a lease, a lock and a queue, which has then performed these operations."""
     machine = opened()
-    apply_next(machine, cmd.encode(cmd.RaiseLevel(5)))
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
     perform(machine, cmd.OpenLease(LEASE, 10**6), cmd.Acquire("lock", 99, LEASE, False, 0, False, "", ""))
     for operation in (cmd.AdoptEntries("q/", True), *operations):
         do(machine, operation)
@@ -96,9 +96,9 @@ def counted(machine: StateMachine) -> int:
     """Work out the size from scratch."""
     jobs = machine.coordination.queues.jobs.values()
     return (
-        sum(KEY_BYTES + 2 * len(item.key) + len(item.value) for item in machine.items.values())
+        sum(machine.weights.key(item.stored_key) + len(item.value) for item in machine.items.values())
         + sum(JOB_BYTES + text_bytes(job.unique) + text_bytes(job.error) for job in jobs)
-        + EXPIRY_BYTES * len(machine.coordination.leases.expiring)
+        + machine.weights.expiry * len(machine.coordination.leases.expiring)
     )
 
 
@@ -141,11 +141,21 @@ def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operatio
         expiring = free.coordination.leases.expiring
         ttls = sum(item.position in expiring and (key in start.items and start.items[key].position in old)
                    for key, item in free.items.items())  # fmt: skip
-        if growth > EXPIRY_BYTES * ttls and not isinstance(operation, cmd.EndAttempt | cmd.EndLeases):
+        if growth > start.weights.expiry * ttls and not isinstance(operation, cmd.EndAttempt | cmd.EndLeases):
             tight = limit(reloaded(start), size_of(free) - 1)
             assert is_refusal(do(tight, operation))
             assert state_of(tight) == before
         assert growth <= MOST_GROWTH * len(cmd.encode(operation))
+
+
+def test_level_6_counts_less() -> None:
+    """Raising the level counts the existing keys again. Only an ASCII str is kept, and counted, once."""
+    timed = cmd.Expiring(cmd.Put(encode_key("key"), b"1"), 50, None)
+    machine = prepared(timed, cmd.Put(encode_key("é"), b"1"), level=5)
+    assert size_of(machine) == (300 + 8 + 1 + 500) + (300 + 6 + 1)
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
+    machine.take_changes()
+    assert size_of(machine) == size_of(reloaded(machine)) == (260 + 3 + 1 + 260) + (300 + 6 + 1)
 
 
 def test_each_write_of_a_batch_is_judged_in_its_turn() -> None:
@@ -168,7 +178,7 @@ def test_the_limit_is_part_of_a_snapshot() -> None:
 
 def test_ttls_and_errors_may_use_only_a_margin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also in a dict that was too large from the start. Beyond the margin, a job still fails, with a shorter error."""
-    monkeypatch.setattr("replidict.machine.size.limit.LEAST_MARGIN", 2 * EXPIRY_BYTES)
+    monkeypatch.setattr("replidict.machine.size.limit.LEAST_MARGIN", 2 * prepared().weights.expiry)
     machine = limit(prepared(*map(inc, "abc"), cmd.PutJob("q/", b"1", 0, 0)), 10)
     assert [is_refusal(do(machine, cmd.Expire(encode_key(key), 50))) for key in "abc"] == [False, False, True]
     assert perform(machine, cmd.TakeJob("q/", 1, LEASE, False), cmd.EndAttempt(1, 0, "e" * 2000, fail=True)) == [1, 1]

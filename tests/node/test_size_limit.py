@@ -57,7 +57,7 @@ def test_a_dict_that_is_too_large_opens(tmp_path: Path, caplog: pytest.LogCaptur
         assert (len(d), d.status().max_dict_bytes) == (3, 10_000)
         with pytest.raises(DictFull):
             d.increment("n")
-        wait_until(lambda: "refused with DictFull: the dict is 309% full" in caplog.text, "the warning")
+        wait_until(lambda: "refused with DictFull: the dict is 307% full" in caplog.text, "the warning")
         d["a"] = b"x" * 9000
         del d["b"]
     with Dict(tmp_path, options=Options(max_dict_bytes=50_000)) as d:
@@ -68,7 +68,7 @@ def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCapt
     """It warns again only after the dict has been clearly smaller."""
     with Dict(tmp_path, options=SMALL) as d:
         for percent in (79, 81, 79, 82, 60, 83):
-            d["a"] = b"x" * (percent * 100 - 300)
+            d["a"] = b"x" * (percent * 100 - 260)
             for _ in range(2):  # each call is followed by a full step
                 node_of(d).call(lambda: None).wait(60)
         wait_until(lambda: "83% full" in caplog.text, "the last warning")

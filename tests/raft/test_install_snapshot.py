@@ -281,9 +281,9 @@ def test_damage_on_the_followers_disk_is_never_read(
                 file.seek(file.read().index(b"x" * 200))
                 file.write(b"y")
 
-    def load(path: Path) -> Any:
+    def load(path: Path, *rest: Any) -> Any:
         damage("before the check")
-        loaded = real_load(path)
+        loaded = real_load(path, *rest)
         damage("after the check")
         return loaded
 
@@ -378,9 +378,9 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
     later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
 
-    def load(path: Path) -> Any:
+    def load(path: Path, *rest: Any) -> Any:
         with no_descriptor_left() if when == "checked" else nullcontext():
-            return real_load(path)
+            return real_load(path, *rest)
 
     with follower(tmp_path / "f") as one:
         pieces = source.pieces()

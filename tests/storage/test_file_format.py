@@ -14,7 +14,7 @@ from replidict.storage import schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.storage.snapshot import restore
-from replidict.version import LEVEL
+from replidict.version import LEVEL, OLDEST
 from tests.support.storage import (
     Failing,
     Rig,
@@ -270,10 +270,10 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
         snapshot.copy(source.store.uri, tmp_path / "backup", origin)
         expected = dict(source.machine.system_rows)
     restore(tmp_path / "backup", tmp_path / "restored", "local")
-    assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * LEVEL - 2
+    assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * OLDEST.level - 2
     with rig(tmp_path / "restored") as again:
         assert again.content() == {"k": "x" * 100_000, "beside": 1}
-        assert again.machine.system_rows.pop("token") > b"", "tokens of locks go on above all that were granted"
+        assert again.machine.system_rows.encoded.pop("token") > b"", "tokens of locks go on above all that were granted"
         assert again.machine.system_rows == expected
         assert again.machine.level == 2
 

@@ -113,7 +113,7 @@ class Parts:
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)
         background = Workers("never started", 1)
-        self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart, background)
+        self.snapshots = InstallSnapshot(state, outbox, self.elections, self.machine, self._restart, background)
         self.digest_comparison = DigestComparison(state, lambda: b"digest", lambda: False)
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)

@@ -61,7 +61,7 @@ def holding(*operations: cmd.Operation) -> StateMachine:
     return machine
 
 
-def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
+def reloaded(machine: StateMachine, order: Random | None = None, replaces: StateMachine | None = None) -> StateMachine:
     """Return a new machine with the state of `machine`. With `order`, sessions and named rows are shuffled first."""
     again = StateMachine(DEFAULT_CODEC)
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
@@ -71,7 +71,7 @@ def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine
         order.shuffle(system_rows)
     state = LoadedState(
         rows, sessions, index=machine.applied_index, revision=machine.revision,
-        next_position=machine.next_position, system_rows=system_rows,
+        next_position=machine.next_position, system_rows=system_rows, replaces=replaces,
     )  # fmt: skip
     again.load(state)
     return again

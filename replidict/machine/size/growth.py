@@ -10,9 +10,10 @@ from replidict.machine.codec import encode_key
 from replidict.machine.coordination import PIECE
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_map import KeyMap
+from replidict.machine.outcomes import compact_key
 from replidict.machine.queue_operations import EntryWrite, next_entry
 from replidict.machine.queues import DIGITS, Series, is_numbered, key_of, text_bytes
-from replidict.machine.size.total import EXPIRY_BYTES, JOB_BYTES, KEY_BYTES
+from replidict.machine.size.total import JOB_BYTES
 from replidict.machine.transactions import incremented, planned
 from replidict.runtime.long_work import paced
 
@@ -34,10 +35,6 @@ class _Cost(NamedTuple):
     value: int
     expires: bool
 
-    @property
-    def bytes(self) -> int:
-        return self.key + self.value + EXPIRY_BYTES * self.expires
-
 
 class Growth:
     """Works out what an operation would do to the size if its conditions were met. This changes nothing."""
@@ -53,9 +50,9 @@ class Growth:
         added = for_ttls = 0
         for key, after in paced(self._planned.items()):
             before = self._stored(key)
-            added += (after.bytes if after else 0) - (before.bytes if before else 0)
+            added += self._weigh(after) - self._weigh(before)
             if before and after and after.expires and not before.expires:
-                for_ttls += EXPIRY_BYTES
+                for_ttls += self._keys.weights.expiry
         return added, for_ttls
 
     def plan(self, op: cmd.Operation, expires: bool = False) -> None:
@@ -105,7 +102,7 @@ class Growth:
             item, cost = self._keys.items.get(key), self._planned.get(key)
             if cost and (item is None or item.position not in self._queues.jobs):
                 job = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
-                self._planned[key] = cost._replace(key=_key_bytes(encode_key(key)) + job)
+                self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job)
 
     def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
         """Record a new job or stream entry. Returns how many old entries `keep` removes."""
@@ -119,7 +116,7 @@ class Growth:
             self._names.add((op.prefix, unique))
         series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
         number, key = next_entry(self._keys, op.prefix, series, self._planned)
-        fixed = _key_bytes(encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
+        fixed = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
         self._planned[key] = _Cost(fixed, len(op.value), False)
         keep = op.keep if isinstance(op, cmd.Append) else None
         self._series[op.prefix], beyond = series.with_last(number, keep, most_removed or number)
@@ -131,7 +128,7 @@ class Growth:
         present = self._present(key)
         if present is None:
             becomes_job = type(key) is str and key[:-DIGITS] in self._queues.indexes and is_numbered(key)
-            present = _Cost(_key_bytes(encoded) + JOB_BYTES * becomes_job, 0, False)
+            present = _Cost(self._weigh_key(key, encoded) + JOB_BYTES * becomes_job, 0, False)
         self._planned[key] = _Cost(present.key, len(value), present.expires if expires is None else expires)
 
     def _present(self, key: Hashable) -> _Cost | None:
@@ -142,12 +139,14 @@ class Growth:
         if item is None:
             return None
         job = self._queues.jobs.get(item.position)
-        fixed = _key_bytes(item.key) + (0 if job is None else JOB_BYTES + job.text_bytes)
+        fixed = self._keys.weights.key(item.stored_key) + (0 if job is None else JOB_BYTES + job.text_bytes)
         return _Cost(fixed, len(item.value), item.position in self._keys.coordination.leases.expiring)
 
+    def _weigh_key(self, key: Hashable, encoded: bytes) -> int:
+        return self._keys.weights.key(compact_key(key, encoded))
 
-def _key_bytes(encoded: bytes) -> int:
-    return KEY_BYTES + 2 * len(encoded)  # as in `KeyMap.content_bytes`
+    def _weigh(self, cost: _Cost | None) -> int:
+        return 0 if cost is None else cost.key + cost.value + self._keys.weights.expiry * cost.expires
 
 
 def _expires(op: cmd.Expiring) -> bool:

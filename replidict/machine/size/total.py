@@ -8,12 +8,6 @@ from __future__ import annotations
 
 from replidict.machine.key_map import KeyMap
 
-KEY_BYTES = 300
-"""The memory that Python needs for a key and its value, apart from their content."""
-
-EXPIRY_BYTES = 500
-"""The further memory for a key with a ttl or a lease."""
-
 JOB_BYTES = 700
 """The further memory for a job. It includes a row and a deadline, because any job may be given back with a delay."""
 
@@ -24,7 +18,7 @@ above `SERIES_FREE_BYTES` counts, and an empty dict normally has the size 0."""
 
 def size_of(keys: KeyMap) -> int:
     """Return the size of the dict in bytes. Any thread may call this."""
-    size = keys.content_bytes + KEY_BYTES * len(keys.items) + EXPIRY_BYTES * len(keys.coordination.leases.expiring)
+    size = keys.item_bytes + keys.weights.expiry * len(keys.coordination.leases.expiring)
     queues = keys.coordination.queues
     if queues.series:
         series = SERIES_BYTES * len(queues.series) + INDEX_BYTES * len(queues.indexes)
