@@ -49,7 +49,8 @@ from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.operations import tokens
 from replidict.operations.answers import asking
-from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
+from replidict.operations.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
+from replidict.operations.awaited_reads import reading
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
@@ -70,7 +71,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     Methods that may have to wait are coroutines. Their arguments, results and errors are the same as those of the
     `ReplicatedDict` methods with the same names. Plain reads use this node's copy in memory and need no `await`:
-    `a[k]`, `k in a`, `len(a)`, iteration and `scan`.
+    `a[k]`, `k in a`, `len(a)`, iteration and `scan`. If `copy=` leaves out what they need, await them with `read`.
 
     The object is not bound to an event loop, so several loops may use it at the same time. Cancelling a call does not
     cancel its write, which may still be applied within its timeout.
@@ -239,6 +240,46 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         await self._catch_up(linearizable, max_staleness, timeout)
         return self.sync.get(key, default)
 
+    async def get_many(
+        self, keys: Iterable[K], *, linearizable: bool = False, timeout: Seconds | None = None
+    ) -> dict[K, V]:
+        """Return those of the keys that exist, with their values at one revision. See `ReplicatedDict.get_many`."""
+        return await self._driver.run(self._core.getting_many, keys, linearizable, timeout)
+
+    async def read(
+        self, function: Callable[[*Arguments], Returned], *args: *Arguments, timeout: Seconds | None = None
+    ) -> Returned:
+        """Await a plain read that may need the node, because `copy=` leaves out what it reads.
+
+        This works for every read that is not a coroutine, such as `scan`, `len`, `leader` and a queue's `counts`. Each
+        time that the function needs the node, it is stopped, and runs again once the answer has arrived. So it should
+        do nothing but read. Several reads may see different revisions: for one revision, use `get_many` or `transact`.
+
+        Args:
+            function: Reads this `AsyncDict`, or its sub-dicts, queues, streams or locks.
+            args: The function's arguments.
+            timeout: Seconds to wait for all answers, or None for the dict's timeout.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            ReadTimeout: No node answered in time.
+            TypeError: The function is a coroutine function, or returns a coroutine.
+
+        Example:
+            >>> await a.set("users/1", "alice")
+            1
+            >>> await a.read(len, a), await a.read(a.leader, "sweeper")
+            (1, None)
+            >>> await a.read(lambda: a.scan("users/", limit=10))
+            [('users/1', 'alice')]
+        """
+        check_plain(function, "read", "await it directly")
+        result = await self._driver.run(reading, lambda: function(*args), self._core.seconds(timeout))
+        check_has_run(result, "read", "await it directly")
+        return result
+
     async def versioned(
         self, key: K, *, linearizable: bool = False, timeout: Seconds | None = None
     ) -> Versioned[V] | None:
@@ -277,7 +318,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         await self._catch_up(False, None, None)
         if core.copy.lacks_data:
             await self._driver.run(Waiter.until_it_has_data, core.timeout)
-        if core.copy.lists(core.keyspace.prefix):
+        if core.keyspace.lists(core.keyspace.prefix):
             return await in_thread(self.sync.snapshot)
         answer = await self._driver.run(asking, core.keyspace.query_for_all(), core.timeout)  # this can be cancelled
         return await in_thread(lambda: self.sync._decoded(core.keyspace.items_in(answer)))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from functools import partial
 from typing import Any, Generic, Protocol, Self, overload
+
+from typing_extensions import override
 
 from replidict.aio.calls import Taking
 from replidict.aio.schedules import Schedule
@@ -15,7 +18,7 @@ from replidict.aio.workers import Worker
 from replidict.api.core import HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
-from replidict.api.streams import BaseStream, Entry, after_of, entry_reader
+from replidict.api.streams import BaseStream, Entry, RemoteEntryReader, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.api.workers import GRACE, BeforeDone
 from replidict.copy.leases import do_nothing
@@ -69,6 +72,9 @@ class Stream(BaseStream[V]):
     def follow(self, after: int | None = None) -> Following[V]:
         """Return an asynchronous iterator that yields each entry once, in order. See `replidict.Stream.follow`.
 
+        With `copy=` or a token, use the follower at once in `async with` or `async for`, which wait for the node.
+        Otherwise, so that it misses nothing, it may also yield entries from about a second before the call.
+
         Example:
             >>> audit = a.stream("audit/")
             >>> await audit.append("created")
@@ -93,6 +99,26 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
     def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
         super().__init__(d._driver)
         self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
+        self._is_new, self._is_entered = after is None, False
+        if isinstance(self._reader, RemoteEntryReader):
+            asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
+
+    @override
+    def __aiter__(self) -> Self:
+        self._is_entered = True
+        return self
+
+    @override
+    async def __aenter__(self) -> Self:
+        self._is_entered = True
+        return await super().__aenter__()
+
+    @override
+    async def _start(self) -> None:
+        """Begin at the node's newest entry, unless the program may have caused entries since it called `follow`."""
+        is_new, self._is_new = self._is_new, False
+        if is_new and self._is_entered and isinstance(self._reader, RemoteEntryReader):
+            await self._waiter.run(self._reader.start_now())
 
     async def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""

@@ -20,14 +20,13 @@ from replidict.copy.futures import Futures
 from replidict.copy.locks import infos_of
 from replidict.copy.runner import StopCallbacks
 from replidict.copy.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter
-from replidict.errors import ReplidictError, brief
-from replidict.machine.codec import Codec, decode_key
+from replidict.machine.codec import Codec
 from replidict.machine.custom_codec import labelled
 from replidict.operations.answers import asking
-from replidict.operations.arguments import seconds_of, text_of
+from replidict.operations.arguments import keys_of, seconds_of, text_of
+from replidict.operations.awaited_reads import ask_without_waiting
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import Operations
-from replidict.operations.token_answers import check_query
 from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
 from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -197,30 +196,21 @@ class DictCore(Generic[K, V]):
         seconds, is_fresh = self.seconds(timeout), self._is_fresh(linearizable, max_staleness)
         return next(iter((yield from asking(waiter, query, seconds, linearizable=not is_fresh)).rows), None)
 
+    def getting_many(
+        self, waiter: Waiter, keys: Iterable[K], linearizable: bool, timeout: Seconds | None
+    ) -> Steps[dict[K, V]]:
+        """Read several keys at one revision, with the arguments of `get_many`."""
+        listed, seconds = keys_of(keys, "get"), self.seconds(timeout)
+        items = yield from self.keyspace.finding_many(waiter, listed, seconds, not self._is_fresh(linearizable, None))
+        return {key: self.codec.decode(key, item.value) for key, item in items.items()}
+
     def without_waiting(self) -> DictCore[K, V]:
         """Return a core for an event loop: its plain reads raise an error if they would need the node."""
-        return self.view(self.keyspace.asking_with(partial(_refuse, self.copy)), self.codec)
+        return self.view(self.keyspace.asking_with(partial(ask_without_waiting, self.copy)), self.codec)
 
     def lock_infos(self, name: str | None = None, seconds: float | None = None) -> tuple[LockInfo, ...]:
         """Return the holders of one lock, or of all locks. `seconds` defaults to the dict's timeout."""
         return infos_of(self.keyspace.ask(queries.Holders(name), seconds).holders, self.copy.cluster_clock.now())
-
-
-def _refuse(copy: DictCopy, query: queries.Query, seconds: float | None = None) -> NoReturn:
-    if copy.access is not None:
-        check_query(copy.access, query)
-    if isinstance(query, queries.Find) and query.keys:
-        what = f"the key {brief(decode_key(query.keys[0]))} is not copied"
-        instead = "use `await a.get(key)`, `await a.versioned(key)` or `await a.transact(function)`"
-    elif isinstance(query, queries.Find | queries.Pairs | queries.Count):
-        what = "not all of these keys are copied"
-        instead = (
-            "use `await a.snapshot()`, `await a.transact(function)` or `await asyncio.to_thread(a.sync.scan, ...)`"
-        )
-    else:
-        what = "this process has no copy of the locks, queues and streams"
-        instead = "make the same call on `a.sync`, in `await asyncio.to_thread(...)`"
-    raise ReplidictError(f"{what}, and asking the node would block the event loop: {instead}, or change copy=")
 
 
 class HasCore(Protocol[V]):

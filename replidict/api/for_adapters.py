@@ -91,6 +91,7 @@ class Lookup:
     def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
         core = self.d._core
         keyspace = core.keyspace
+        yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
             return (yield from self._asking(waiter, map(Find, _in_parts([*map(keyspace.encode, keys)]))))
         yield from self._catching_up(waiter)
@@ -99,7 +100,8 @@ class Lookup:
 
     def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         core = self.d._core
-        if not core.copy.copies(full_prefix := core.keyspace.full_prefix(prefix)):
+        yield from waiter.until_readable(core.seconds(self.timeout))
+        if not core.keyspace.lists(full_prefix := core.keyspace.full_prefix(prefix)):
             return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
         yield from self._catching_up(waiter)
         return _found(core, core.keyspace.pairs_with_deadlines(prefix, None, None, False))

@@ -512,6 +512,30 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
             return self._decode(key, item.value)
 
+    def get_many(self, keys: Iterable[K], *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[K, V]:
+        """Read several keys as they were at one revision. If `copy=` leaves any out, that takes one round trip.
+
+        Args:
+            keys: The keys.
+            linearizable: Whether the read must see every write that completed on any node before this call.
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Returns:
+            A dict of those keys that exist, in the given order.
+
+        Raises:
+            TypeError: `keys` is a single str, or a key is not hashable.
+            ValueError: The keys are not copied, and are too many for one request: by default, more than 5 MiB of keys
+                or, with a token, more than 100,000.
+            ReadTimeout, DecodingError, ClosedError, StorageError: As for `get`.
+
+        Example:
+            >>> d.update(a=1, b=2)
+            >>> d.get_many(["b", "missing", "a"])
+            {'b': 2, 'a': 1}
+        """
+        return self._core.run(self._core.getting_many, keys, linearizable, timeout)
+
     def versioned(self, key: K, *, linearizable: bool = False, timeout: Seconds | None = None) -> Versioned[V] | None:
         """Read a value, the revision at which it was written, and the time until the key expires, as one atomic read.
 

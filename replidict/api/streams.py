@@ -14,7 +14,7 @@ from replidict.copy.calls import Prepared
 from replidict.copy.effects import Answer
 from replidict.copy.queries import CountEntries, ReadEntries
 from replidict.copy.reads import QueryRead
-from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost, brief
 from replidict.machine import commands as cmd
@@ -25,6 +25,7 @@ from replidict.operations.arguments import number_of, text_of
 from replidict.operations.entries import entries_of, last_of, series_of
 from replidict.operations.queues import adopting, destroy
 from replidict.options import Seconds
+from replidict.runtime.threads import in_node_thread
 
 
 class Entry(NamedTuple, Generic[V]):
@@ -210,6 +211,22 @@ class RemoteEntryReader(EntryReader[V]):
         """The page only has entries after the position, so one of these is returned if there is one."""
         numbers = (number_in(self.prefix, key) or 0 for key in self._rows)
         return next((number for number in numbers if number > after), self._last() + 1)
+
+    def start_now(self) -> Steps[None]:
+        """Wait for the first page, before the caller gets the follower. One that wants only new entries then begins
+        after the node's newest. Otherwise it would begin at the copy's revision, which is as old as the last ping."""
+        if (fetching := self._fetching) is None or self._is_placed:
+            return
+        assert isinstance(fetching.query, ReadEntries)
+        copy, is_from_now = self._copy, fetching.query.since is not None
+        deadline = copy.clock() + copy.timeout
+        while not (fetching.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
+            yield ANSWER_TIME
+        self.place()
+        if is_from_now and self._fetching is None:
+            self.position = self._last()
+            if len(self._rows) == PAGE:
+                self._fetch()
 
     def place(self) -> None:
         """Take the page that has arrived, if any. The first one says where the follower begins. If the query has
@@ -476,10 +493,9 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         super().__init__(core, ThreadWaiter(core.copy))
         self._copy.await_copy()
         self._reader = reader = entry_reader(core, prefix, after, self._waiter.wake)
-        if isinstance(reader, RemoteEntryReader):
+        if isinstance(reader, RemoteEntryReader) and not in_node_thread():
             try:
-                self._waiter.run(reader.wait(0.0))
-                reader.place()
+                self._waiter.run(reader.start_now())
             except BaseException:
                 self.close()
                 raise

@@ -381,6 +381,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
         events = []
+        if self._interest.key is None:  # the token's rights may have been unknown when the watch was opened
+            self._keyspace.warn_if_unreadable(self._interest.prefix or "")
         for where, item in items:
             if self._interest.covers(where):
                 key = self._keyspace.decode(item.key)
@@ -403,6 +405,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
         raise ValueError(f"prefix={brief(prefix)}: must be a str, the prefix of the keys to watch")
     if key is ANY:
         prefix = keyspace.full_prefix(prefix or "") or prefix
+        keyspace.warn_if_unreadable(prefix or "")
         return Interest(prefix=prefix), "all keys" if prefix is None else f"keys that begin with {brief(prefix)}"
     if prefix is not None:
         raise ValueError("watch() takes a key or prefix=, not both")

@@ -16,7 +16,7 @@ Rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from threading import get_ident
 from typing import Any, TypeAlias, TypeVar
 
@@ -60,6 +60,17 @@ def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[in
         found = read()
         if machine.revision == revision and machine.readable is readable:
             return settled, found
+
+
+def find_together(machine: StateMachine, keys: Sequence[Hashable]) -> list[Item | None]:
+    """Return the item of each key, or None, all from the same moment."""
+    for _ in range(TRIES):
+        _await_entry(machine)
+        settled, readable = machine.settled, machine.readable
+        found = [*map(machine.find, keys)]
+        if machine.revision == settled == machine.settled and machine.readable is readable:
+            return found
+    return [*map(machine.copy().get, keys)]
 
 
 def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | None, int | None]:

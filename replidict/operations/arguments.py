@@ -318,11 +318,11 @@ def at_key(key: object, error: EncodingError) -> EncodingError:
     return EncodingError(f"{brief(key)}: {error}")
 
 
-def keys_of(keys: Any) -> list[Any]:
-    """Return the keys to remove, as a list. Raises `TypeError` for a str or bytes, because each of its characters
-    would be treated as a key."""
+def keys_of(keys: Any, single: str = "delete") -> list[Any]:
+    """Return the keys of a call, as a list. Raises `TypeError` for a str or bytes, because each of its characters
+    would be treated as a key. `single` is the method for one key."""
     if isinstance(keys, str | bytes | bytearray):
-        raise TypeError(f"{brief(keys)} is a single key, not several: write [{brief(keys)}], or use delete()")
+        raise TypeError(f"{brief(keys)} is a single key, not several: write [{brief(keys)}], or use {single}()")
     return list(keys)
 
 

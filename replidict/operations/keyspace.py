@@ -15,7 +15,14 @@ from typing import Any, Protocol, Self
 
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer
-from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order, with_deadline, with_deadlines
+from replidict.copy.key_ranges import (
+    count_keys,
+    find_together,
+    keys_in_order,
+    pairs_in_order,
+    with_deadline,
+    with_deadlines,
+)
 from replidict.copy.queries import Count, Expected, Find, Last, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter, run
 from replidict.errors import EncodingError, ReplidictError, brief
@@ -28,7 +35,7 @@ from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts, summary
-from replidict.operations.answers import answer_to, before_write, last_item
+from replidict.operations.answers import answer_to, asking, before_write, last_item
 from replidict.operations.arguments import Warned, encoded_key, found_key
 from replidict.options import Options
 
@@ -138,6 +145,24 @@ class Keyspace:
         """Raise `AccessDenied` if this process has a token that doesn't allow this, which names a full key."""
         self._copy.check_access(touch)
 
+    def warn_if_unreadable(self, full_prefix: str) -> None:
+        """Warn once of a listing or a watch that can only be empty, because of this process's token."""
+        if (access := self._copy.access) is not None and not access.visible(full_prefix):
+            text = f"{access.reads_nothing(full_prefix)}, so listings and watches show none: give it that right"
+            self.warned.once(("unreadable", full_prefix), text)
+
+    def lists(self, full_prefix: str) -> bool:
+        """Whether a listing can use the copy. Warns if the token may read none of these keys."""
+        copy = self._copy
+        if copy.prefixes is None:
+            return True
+        if copy.is_loading and (self._ask is None or copy.copies(full_prefix)):
+            copy.await_copy()  # it is not known yet what a token may read
+        if copy.copies(full_prefix):
+            return True
+        self.warn_if_unreadable(full_prefix)
+        return copy.lists(full_prefix)
+
     def query_for(self, key: object) -> Find | None:
         """Return the query for a key that is not copied. Returns None if `map` knows whether the key exists."""
         if self._copy.prefixes is None or (self.prefix and not isinstance(key, str)):
@@ -162,6 +187,30 @@ class Keyspace:
         rows = (yield from before_write(waiter, Find(encoded), seconds)).rows
         return {canonical_key(row.key): row for row in rows}
 
+    def finding_many(
+        self, waiter: Waiter, keys: list[Any], seconds: float, linearizable: bool
+    ) -> Steps[dict[Any, Item]]:
+        """Return the items of those keys that exist, at one revision. Unless all are copied, that is one query."""
+        yield from waiter.until_readable(seconds)
+        full = {}
+        for key in keys:
+            if self.prefix and not isinstance(key, str):
+                warn_of_key(self.warned, self.prefix, key)
+            else:
+                full[key] = self.full_key(key)
+        if all(map(self._copy.copies, full.values())):
+            if linearizable:
+                yield from waiter.read_barrier(seconds)
+            items = find_together(self.machine, [*full.values()])
+            return {key: item for key, item in zip(full, items, strict=True) if item is not None}
+        encoded = {key: data for key, full_key in full.items() if (data := find_key(full_key)) is not None}
+        # The node would drop the connection if the query didn't fit into a message.
+        if (size := sum(map(len, encoded.values()))) > (most := self.options.max_frame_bytes // 2):
+            raise ValueError(f"these keys have {size:,} bytes, and one request may have {most:,}: read fewer at a time")
+        answer = yield from asking(waiter, Find([*encoded.values()]), seconds, linearizable)
+        rows = {canonical_key(row.key): row for row in answer.rows}
+        return {key: rows[at] for key, at in zip(encoded, canonical_keys(encoded.values()), strict=True) if at in rows}
+
     def finding_last(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
         """Find the item that was inserted last, for a write."""
         if self._copy.copies(self.prefix):
@@ -170,16 +219,13 @@ class Keyspace:
 
     def count(self) -> int:
         """Return the number of keys."""
-        copy = self._copy
-        if copy.is_loading and self._ask is None:
-            copy.await_copy()  # it is not known yet what a token may read
-        if copy.lists(self.prefix):
+        if self.lists(self.prefix):
             return self.map.count()
-        return self.ask(Find([]) if copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
+        return self.ask(Find([]) if self._copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
 
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
-        return self.map.copy() if self._copy.lists(self.prefix) else self.fetch_all(values=values)[1]
+        return self.map.copy() if self.lists(self.prefix) else self.fetch_all(values=values)[1]
 
     def fetch_all(self, *, values: bool = True) -> tuple[int, Mapping[Hashable, Item]]:
         """Like `items`, but always ask, and also return the revision."""
@@ -201,7 +247,7 @@ class Keyspace:
     ) -> tuple[int, list[tuple[str, Item]]]:
         """Return a revision and a sorted page of pairs, as `pairs_in_order` does. `values` is as for `items`."""
         full_prefix = self.full_prefix(prefix)
-        if self._copy.lists(full_prefix):
+        if self.lists(full_prefix):
             return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
         behind = None if after is None else pack_text(self.prefix + after)
         most = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
@@ -253,7 +299,7 @@ class Keyspace:
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
-        if not self._copy.lists(self.prefix + prefix):
+        if not self.lists(self.prefix + prefix):
             return [key for key, _ in self.pairs(prefix, after, limit, values=False)[1]]
         behind = None if after is None else self.prefix + after
         found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]

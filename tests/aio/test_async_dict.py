@@ -95,6 +95,8 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
     ("get", ("n",), {"linearizable": True}),
     ("get", ("x", 7), {"max_staleness": 5}),
     ("get", ("x",), {"max_staleness": -1}),
+    ("get_many", (["n", "x", "c"],), {"linearizable": True}),
+    ("get_many", ("n",), {}),
     ("versioned", ("c",), {"linearizable": True}),
     ("setdefault", ("a", 9), {}),
     ("setdefault", ("s",), {}),
@@ -168,7 +170,7 @@ def test_no_method_is_missing() -> None:
         "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
     }  # fmt: skip
     names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - without
-    assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names
+    assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read"}
     assert {name for name in names if not inspect.iscoroutinefunction(getattr(AsyncDict, name))} == plain
     for name in names - {"revision"}:
         theirs, ours = (inspect.signature(getattr(kind, name)).parameters for kind in (ReplicatedDict, AsyncDict))

@@ -30,6 +30,8 @@ CALLS = {
     "transact": lambda a: a.transact(lambda t: t.get("k")),
     "get": lambda a: a.get("k"),
     "linearizable get": lambda a: a.get("k", linearizable=True),
+    "get_many": lambda a: a.get_many(["k"]),
+    "read": lambda a: a.read(len, a),
     "versioned": lambda a: a.versioned("k"),
     "barrier": lambda a: a.barrier(),
     "pop": lambda a: a.sub("s/").pop("k", None),

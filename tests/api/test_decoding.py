@@ -65,6 +65,7 @@ READS: dict[str, Callable[[Dict], object]] = {
     "[]": lambda d: d["k"],
     "get": lambda d: d.get("k"),
     "get, linearizable": lambda d: d.get("k", linearizable=True),
+    "get_many": lambda d: d.get_many(["k"]),
     "versioned": lambda d: d.versioned("k"),
     "snapshot": lambda d: d.snapshot(),
     "copy": lambda d: d.copy(),

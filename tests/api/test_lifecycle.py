@@ -87,6 +87,7 @@ READS: dict[str, Callable[[Dict], object]] = {
     "get": lambda d: d.get("a"),
     "get, linearizable": lambda d: d.get("a", linearizable=True),
     "get, bounded": lambda d: d.get("a", max_staleness=100),
+    "get_many": lambda d: d.get_many(["a"]),
     "versioned": lambda d: d.versioned("a"),
     "versioned, linearizable": lambda d: d.versioned("a", linearizable=True),
     "in": lambda d: "a" in d,

@@ -84,6 +84,8 @@ NAMING = {
     "ReplicatedDict.__getitem__": (READS, lambda d, k: d[k]),
     "ReplicatedDict.__contains__": (READS, lambda d, k: k in d),
     "ReplicatedDict.get": (READS, lambda d, k: d.get(k, linearizable=True)),
+    "ReplicatedDict.get_many": (READS, lambda d, k: d.get_many(["own/x", k])),
+    "ReplicatedDict.read": (READS, lambda d, k: (a := blocking(d).aio).read(a.leader, k)),
     "ReplicatedDict.versioned": (READS, lambda d, k: d.versioned(k)),
     "ReplicatedDict.ttl": (READS, lambda d, k: d.ttl(k)),
     "ReplicatedDict.watch": (READS, lambda d, k: inside(d.watch(k, snapshot=True), lambda watch: watch.next(60))),
@@ -280,6 +282,29 @@ def test_listings_show_only_what_may_be_read(node, connect):
                 assert await done(call(d)) == expected, name
 
         asyncio.run(try_all())
+
+
+def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
+    """The warning names the token and the prefix. A second one would be an error here."""
+    d = connect(read="flags/")
+    calls = [
+        len,
+        list,
+        lambda sub: list(sub.items()),
+        lambda sub: sub.scan(),
+        lambda sub: sub.snapshot(),
+        lambda sub: sub.transact(lambda t: t.scan()),
+        lambda sub: sub.transact(len),
+        lambda sub: inside(sub.watch()),
+    ]
+
+    async def try_all():
+        for number, call in enumerate(calls):
+            with pytest.warns(UserWarning, match=f"'app .* may not read any keys that begin with 'blocked/{number}/'"):
+                await done(call(d.sub(f"blocked/{number}/")))
+            await done(call(d.sub(f"blocked/{number}/")))
+
+    asyncio.run(try_all())
 
 
 def test_calls_about_the_cluster(connect):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import traceback
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -233,6 +233,30 @@ def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
     wait_until(lambda: beat.tick() >= 0 and not node.scan("celery/default/sender"), "beat is locked out")
     url_with(node, tmp_path, node.create_token("4", write=""))
     wait_until(lambda: beat.tick() >= 0 and node.scan("celery/default/sender"), "beat is the sender again")
+
+
+def test_adapters_with_a_dict_of_their_own_read_their_token_again(node, tmp_path):
+    """APScheduler, tooz and Patroni get back what has ended with the old token."""
+    url = url_with(node, tmp_path, node.create_token("old", write=""))
+    scheduler = BackgroundScheduler(timezone="UTC", jobstores={"default": ReplidictJobStore(url + "&leader=jobs")})
+    coordinator = coordination.get_coordinator(url, b"me")
+    dcs = ReplidictDCS({"scope": "s", "name": "a", "loop_wait": 60, "retry_timeout": 60, "data_dir": url}, get_mpp({}))
+
+    def all_work():
+        with suppress(tooz.ToozError):
+            coordinator.heartbeat()
+        return dcs.touch_member({"at": node.revision}) and node.leader("jobs") and "tooz/members/group/me" in node
+
+    with closing(dcs), ExitStack() as stack:
+        scheduler.start()
+        stack.callback(scheduler.shutdown)
+        coordinator.start()
+        stack.callback(coordinator.stop)
+        coordinator.join_group_create(b"group")
+        wait_until(all_work, "all adapters work")
+        url_with(node, tmp_path, node.create_token("new", write=""))
+        node.revoke_token("old")
+        wait_until(all_work, "all adapters work again")
 
 
 def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):

@@ -229,6 +229,61 @@ def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
         pytest.fail(f"the body went on with {t['users/99']}")
 
 
+def test_get_many_is_one_query(connect, monkeypatch):
+    """Copied keys need no query, unless they are read together with others. An oversized query is not sent."""
+    d, asked = connect("flags/"), []
+    submit = copy_of(d).reads.submit
+    monkeypatch.setattr(copy_of(d).reads, "submit", lambda read: (asked.append(read), submit(read)))
+    assert d.get_many(["flags/a", "flags/b"]) == {"flags/a": 1} and not asked
+    assert d.get_many(["users/1", "users/2", "flags/a"], linearizable=True) == {"users/1": "alice", "flags/a": 1}
+    with pytest.raises(ValueError, match="read fewer at a time"):
+        d.get_many(str(number) * 20_000 for number in range(200))
+    assert len(asked) == 1
+
+
+@in_a_loop
+async def test_every_read_can_be_awaited(node, connect):
+    """Each plain read is refused with an error that names `read`, which then returns what a member gets."""
+    a = connect(False).aio
+    node.queue("jobs/").put(1)
+    node.stream("log/").append(1)
+    reads = [
+        len,
+        list,
+        lambda d: (d["users/1"], "none" in d, d.ttl("users/1")),
+        lambda d: (dict(d.items()), len(d.sub("users/"))),
+        lambda d: d.scan("users/", versioned=True),
+        lambda d: (d.leader("boss").token, len(d.locks()), d.lock("boss").locked()),
+        lambda d: (d.queue("jobs/", type=int).counts(), len(d.queue("jobs/").scan()), d.queues()),
+        lambda d: (d.stream("log/").last, d.stream("log/").read(), len(d.stream("log/"))),
+    ]
+    with node.lock("boss", ttl=600):
+        for read in reads:
+            with pytest.raises(ReplidictError, match=r"await a\.read\("):
+                read(a)
+            assert await a.read(read, a) == read(node)
+    with pytest.raises(ReadTimeout):
+        await a.read(lambda: uuid.uuid4() in a, timeout=0.05)
+    with pytest.raises(TypeError, match="await it directly"):
+        await a.read(lambda: a.get("users/1"))
+
+
+@pytest.mark.parametrize("earlier", [1, 150])
+@in_a_loop
+async def test_a_follower_begins_after_the_newest_entry_of_its_node(node, connect, earlier):
+    """A process without a copy has not heard of the latest entries. They may be more than a page."""
+    d, log = connect(False), node.stream("log/")
+    node.transact(lambda t: [log.append("before", t) for _ in range(earlier)])
+    with d.stream("log/").follow() as entries:
+        log.append("after")
+        assert entries.next(60).value == "after"
+    a = connect(False).aio
+    log.append("before")
+    async with a.stream("log/").follow() as entries:
+        log.append("after")
+        assert (await entries.next(60)).value == "after"
+
+
 @in_a_loop
 async def test_the_event_loop_is_never_blocked(connect):
     a = connect("flags/").aio
