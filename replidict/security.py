@@ -54,6 +54,7 @@ Secret: TypeAlias = str | bytes | Sequence[str | bytes]
 """A secret, or a list of the current one and others that a node also accepts."""
 
 SECRET_MIN_BYTES = 8
+DIFFERENT_SECRETS = "were given different secrets"  # how the refusal of a secret is worded, and recognized
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
 

@@ -214,6 +214,10 @@ class Status:
     `archive`. It is 0 if the archive is up to date, and normally stays below `Options.archive_interval` plus the time
     of one upload. If it keeps growing, the log says why."""
 
+    old_secret: bool = False
+    """In a connected program: whether its `secret` is not the first one of its node, or is now refused.
+    Restart such a program with the cluster's current secret."""
+
 
 @dataclass(frozen=True)
 class TokenInfo:

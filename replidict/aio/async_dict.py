@@ -18,6 +18,7 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from decimal import Decimal
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, overload
 
 from typing_extensions import override
@@ -677,7 +678,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
                 answers = answers and Answers()
-                await waiter.run(tries.again(keys))
+                await waiter.run(tries.again(keys, body.state))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 
@@ -893,6 +894,19 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(
             tokens.create, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix
         )
+
+    async def update_token(
+        self,
+        name: str,
+        *,
+        read: str | Iterable[str] | None = None,
+        write: str | Iterable[str] | None = None,
+        ttl: Seconds | EllipsisType | None = ...,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Change the prefixes or the ttl of an access token. See `ReplicatedDict.update_token`."""
+        core = self._core
+        await self._driver.run(tokens.update, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix)
 
     async def tokens(self, *, timeout: Seconds | None = None) -> tuple[TokenInfo, ...]:
         """Return all valid access tokens, sorted by name. See `ReplicatedDict.tokens`."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import datetime
 from decimal import Decimal
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, Self, TypeVar, overload
 
 from typing_extensions import override
@@ -1443,7 +1444,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                waiter.run(tries.again(keys))
+                waiter.run(tries.again(keys, body.state))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 
@@ -2046,6 +2047,42 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         core = self._core
         return core.run(tokens.create, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix)
+
+    def update_token(
+        self,
+        name: str,
+        *,
+        read: str | Iterable[str] | None = None,
+        write: str | Iterable[str] | None = None,
+        ttl: Seconds | EllipsisType | None = ...,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Change the prefixes or the ttl of an access token. The token's text stays the same.
+
+        Running programs get added rights within two seconds, and keep their locks and jobs. Their open watches report
+        later changes to the keys that they may now read. If a right is taken away, the programs stop as after
+        `revoke_token`, and can connect again with the same token.
+
+        Args:
+            name: The name of the token.
+            read: All prefixes that the token may read from now on. By default, they stay as they are.
+            write: All prefixes that the token may read and write from now on. By default, they stay as they are.
+            ttl: Seconds from now until the token expires. None means never. By default, its expiry doesn't change.
+            timeout: Seconds to wait for the write. None means the dict's timeout.
+
+        Raises:
+            KeyError: There is no token with this name.
+            AccessDenied: This dict was connected with a token.
+            NotCommitted, OutcomeUnknown: As for `set`. The call needs feature level 6.
+
+        Example:
+            >>> token = d.create_token("billing", read="flags/", write="billing/")
+            >>> d.update_token("billing", write=["billing/", "mail/"])
+            >>> d.tokens()
+            (TokenInfo(name='billing', read=('flags/',), write=('billing/', 'mail/'), ttl=None),)
+        """
+        core = self._core
+        core.run(tokens.update, name, read, write, ttl, core.seconds(timeout), core.keyspace.prefix)
 
     def tokens(self, *, timeout: Seconds | None = None) -> tuple[TokenInfo, ...]:
         """Return all valid access tokens, sorted by name. This is a linearizable read.

@@ -13,6 +13,9 @@ Rules:
 2. A transaction waits for locks for at most half of its remaining time, and then runs without them. The locks of a
    dead process expire after `LOCK_TTL`.
 3. Several locks are acquired in the order of their names, to avoid deadlocks.
+4. After a conflict over a prefix or the whole dict, a transaction takes the lock `WHOLE`. Most tokens can neither take
+   nor see that. So it also takes a lock for each prefix that it has read and may write, which holds up only the
+   transactions that write there.
 """
 
 from __future__ import annotations
@@ -30,7 +33,16 @@ from replidict.copy.locks import LockSpec
 from replidict.copy.waiting import Steps, Waiter, on_write
 from replidict.errors import brief
 from replidict.machine import commands as cmd
-from replidict.machine.access.rights import TRANSACT_LOCK, Touch, lock_of
+from replidict.machine.access.rights import (
+    TRANSACT_LOCK,
+    Access,
+    Touch,
+    is_prefix_lock,
+    lock_of,
+    lock_of_prefix,
+    outermost,
+    prefix_of_lock,
+)
 from replidict.machine.locks import EXCLUSIVE
 from replidict.operations.arguments import warn_caller
 from replidict.operations.read_set import Changed
@@ -53,6 +65,9 @@ value saves messages, because handing the lock over within a process needs no ne
 
 WHOLE = TRANSACT_LOCK
 """The name of the lock for transactions that depend on the whole dict."""
+
+PREFIX_LOCKS_MAX = 8
+"""For how many prefixes one transaction takes locks (rule 4)."""
 
 
 class Body:
@@ -193,25 +208,27 @@ class Attempts:
         """Whether the deadline of the whole call has passed."""
         return self._clock() >= self._deadline
 
-    def before_commit(self, read: Iterable[Hashable]) -> None:
-        """Called just before the writes are sent. `read` contains the keys on which the transaction depends. Releases
-        each lock that has no turns left or no other waiter in this process.
+    def before_commit(self, state: TransactionState) -> None:
+        """Called just before the writes are sent. Releases each lock that has no turns left or no other waiter in this
+        process.
 
-        Raises `TransactionConflict` if other transactions hold locks for these keys and a retry is allowed. Also
+        Raises `TransactionConflict` if other transactions hold locks for its keys and a retry is allowed. Also
         raises it if this is a retry and the deadline has passed. `again` then decides whether to give up.
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
         if self._queues and self._runs != self._most:
-            others = self._locked(read)
-            if others is not None:
-                raise conflict(others)
+            others = self._locked(state.reads.keys)
+            prefix_locks = self._prefix_locks_over(state)
+            self._wanted.update(prefix_locks)
+            if others is not None or prefix_locks:
+                raise conflict(others or [])
         for line in self._lines.values():
             line.turns -= 1
             if line.turns <= 0 or len(line.waiting) == 1:
                 line.release()
 
-    def again(self, keys: Sequence[Hashable]) -> Steps[None]:
+    def again(self, keys: Sequence[Hashable], state: TransactionState) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
         conflict was over the whole dict.
 
@@ -222,7 +239,7 @@ class Attempts:
             within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
             raise conflict(keys, f"so it was in all {self._runs} attempts{within}, and nothing was written")
         if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
-            access, names = self._copy.access, map(lock_of, keys) if keys else [WHOLE]
+            access, names = self._copy.access, map(lock_of, keys) if keys else [WHOLE, *self._prefix_locks_for(state)]
             self._wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
         self._runs += 1
         self._conflict = keys
@@ -269,6 +286,22 @@ class Attempts:
             return None
         found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
         return found if found or (WHOLE in locks and WHOLE not in self._lines) else None
+
+    def _prefix_locks_for(self, state: TransactionState) -> list[str]:
+        """Return the names of the locks for the prefixes that a transaction has read and may write (rule 4)."""
+        access = self._copy.access
+        read = [""] if state.reads.whole else [each.prefix for each in state.reads.ranges]
+        writable = outermost(read) if access is None else Access(access.name, (), access.write).visible(*read)
+        return [lock_of_prefix(prefix) for prefix in writable[:PREFIX_LOCKS_MAX] if prefix]
+
+    def _prefix_locks_over(self, state: TransactionState) -> list[str]:
+        """Return the names of the locks that others hold for prefixes under which a transaction writes (rule 4)."""
+        found = []
+        for name in filter(is_prefix_lock, [*self._copy.lock_names]):
+            prefix = prefix_of_lock(name)
+            if name not in self._lines and any(type(key) is str and key.startswith(prefix) for key in state.writes):
+                found.append(name)
+        return found
 
     def _leave(self) -> None:
         """Leave all queues. Wakes the next transaction in each queue, or releases the lock if there is none."""

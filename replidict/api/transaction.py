@@ -299,10 +299,10 @@ class TransactionState:
         waiter: Waiter,
         seconds: float,
         fence: tuple[str, int] | None,
-        before: Callable[[Iterable[Hashable]], object] = lambda read: None,
+        before: Callable[[TransactionState], object] = lambda state: None,
     ) -> Steps[None]:
-        """Commit the transaction after its body has ended. Before the command is sent, `before` is called with the keys
-        that were read. Raises `TransactionConflict` if one of them has changed, or any error of `Commit.send`."""
+        """Commit the transaction after its body has ended. `before` is called just before the command is sent. Raises
+        `TransactionConflict` if something that was read has changed, or any error of `Commit.send`."""
         self.over, reads, has_writes = True, self.reads, self.has_writes
         try:
             if reads.changed is not None or (has_writes and reads.stale()):
@@ -310,7 +310,7 @@ class TransactionState:
             if has_writes:
                 for prefix, jobs in {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}.items():
                     yield from adopting(waiter, prefix, jobs, seconds)
-                before(reads.keys)
+                before(self)
                 self.revision = yield from self.command().send(waiter, seconds, fence)
             else:
                 self.revision = reads.revision

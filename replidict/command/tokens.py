@@ -1,23 +1,27 @@
-"""The commands `token create`, `token list` and `token revoke`."""
+"""The commands `token create`, `token update`, `token list` and `token revoke`."""
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
+from typing import Any
 
 import click
 
 from replidict.client import Client
 from replidict.command.literals import hint_at_prefix, shown, utf8
-from replidict.command.options import Seconds, as_json_option, asking
+from replidict.command.lock import connect_without_copy
+from replidict.command.options import Protection, Seconds, as_json_option, asking, node_options, nodes_of
 from replidict.command.output import Failure, age, print_json, print_result, print_table
 from replidict.errors import OutcomeUnknown
 from replidict.protocol import client_messages as msg
+from replidict.status import TokenInfo
 from replidict.token_keys import PREFIX, new_token, parse_token
 
 
 @click.group("token")
 def token_commands() -> None:
-    """Create, list or revoke access tokens.
+    """Create, update, list or revoke access tokens.
 
     These commands need the cluster's secret or a certificate.
     """
@@ -48,6 +52,41 @@ def create(
     print_result(as_json, {"name": name, "token": text}, text)
 
 
+@token_commands.command()
+@click.argument("name", type=utf8)
+@click.option("--read", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may read; repeatable.")
+@click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may write; repeatable.")
+@click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Let it expire this long from now.")
+@click.option(
+    "--unset", type=click.Choice(["read", "write", "ttl"]), multiple=True, help="Remove these prefixes, or the expiry."
+)
+@as_json_option
+@node_options
+def update(
+    name: str, unset: tuple[str, ...], as_json: bool, node: str, timeout: float, protection: Protection, **given: Any
+) -> None:
+    """Change the token with this NAME, and keep its text.
+
+    Only what is given changes. To add a prefix, also repeat those that stay: if the token loses a right, its running
+    programs stop, and have to connect again.
+    """
+    changes = {field: value for field, value in given.items() if value or field in unset}
+    if not changes:
+        raise click.UsageError("nothing to change: give --read, --write, --ttl or --unset")
+    for field in filter(given.get, unset):
+        raise click.UsageError(f"--{field} and --unset {field} contradict each other: leave one out")
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        try:
+            d.update_token(name, **changes)
+        except KeyError:
+            raise Failure(f"there is no token {name!r}: `replidict token list` shows the names") from None
+        found = [each for each in d.tokens() if each.name == name]
+    if as_json:
+        print_json({"done": True, "tokens": [dataclasses.asdict(each) for each in found]})
+    else:
+        _print_tokens(found)
+
+
 @token_commands.command("list")
 @as_json_option
 @asking
@@ -56,7 +95,11 @@ def list_tokens(client: Client, as_json: bool) -> None:
     found = client.request(msg.ListTokensRequest).tokens
     if as_json:
         print_json({"tokens": [dataclasses.asdict(each) for each in found]})
-        return
+    else:
+        _print_tokens(found)
+
+
+def _print_tokens(found: Iterable[TokenInfo]) -> None:
     rows = [
         (shown(each.name), _listed(each.read), _listed(each.write), None if each.ttl is None else age(each.ttl))
         for each in found

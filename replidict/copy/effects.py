@@ -6,6 +6,7 @@ process applies it as a whole. A large update is spread over several messages.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any, TypeAlias
 
 import msgspec
@@ -166,3 +167,8 @@ Effect: TypeAlias = (
 
 encode_effects = msgspec.msgpack.Encoder().encode
 decode_effects = msgspec.msgpack.Decoder(list[Effect]).decode
+
+
+def is_under(key: Hashable, prefixes: tuple[str, ...]) -> bool:
+    """Whether a process that copies these prefixes has a key. With "", it also has the keys that are not str."""
+    return key.startswith(prefixes) if type(key) is str else "" in prefixes

@@ -95,9 +95,11 @@ class Caller:
         self.check(Touch("key", self._under + key, writes))
 
     async def check_valid(self) -> None:
-        """Raise `AccessDenied` if the caller's token has ended since the request began."""
-        if self._token is not None and await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN) is None:
-            raise self._token.access.ended()
+        """Raise `AccessDenied` if the caller's token has ended or lost a right since the request began."""
+        if self._token is not None:
+            current = await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN)
+            if (error := self._token.access.refusal(None if current is None else current.access)) is not None:
+                raise error
 
     def check_room(self) -> None:
         """Raise `Problem` if the caller's token has left too much unread. Call this after the last wait before making a

@@ -923,6 +923,25 @@ class CreateToken(_Operation, frozen=True, tag=70):
         return self.ttl_ms is not None
 
 
+class UpdateToken(_Operation, frozen=True, tag=74):
+    """Replace the prefixes of an access token that are not None and, with `sets_ttl`, its ttl. If it loses a right, it
+    also loses its sessions and leases. Returns whether there is such a token."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="update the token {name}", touches=touches.only_trusted("update tokens"), uses=(), opens=(), is_write=True
+    )
+    name: str
+    read: tuple[str, ...] | None
+    write: tuple[str, ...] | None
+    sets_ttl: bool
+    ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
 class RevokeToken(_Operation, frozen=True, tag=71):
     """Remove an access token, and close its sessions. Returns whether there was such a token."""
 
@@ -972,6 +991,7 @@ OwnOperation: TypeAlias = (
     | Expiring
     | Fenced
     | CreateToken
+    | UpdateToken
     | RevokeToken
     | RefusedWrite
     | Expire

@@ -140,6 +140,12 @@ class LeaseTable:
                 self._clock.leases.set(lease, latest)
                 self._dirty.add(f"lease:{lease}")
 
+    def disown(self, token_id: str) -> None:
+        """Take the leases of an access token from it, so that it can neither renew them nor use their requests."""
+        for lease in paced(self.of_token.pop(token_id, set())):
+            self.open[lease].token_id = None
+            self._dirty.add(f"lease:{lease}")
+
     def renew(self, lease: int) -> bool:
         """Renew an open lease for its full ttl. Returns False if the lease is not open."""
         is_open = self._clock.is_open(lease)

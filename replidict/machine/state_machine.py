@@ -484,11 +484,21 @@ class StateMachine(KeyMap):
         return token is not None
 
     def _end_token(self, token: TokenRecord, why: str) -> None:
-        """Remove a token. Its leases don't end at once, because their holders may not have heard of this yet."""
+        self._end_sessions_of(token)
+        self.coordination.tokens.remove(token, why)
+
+    def _update_token(self, op: cmd.UpdateToken) -> cmd.Result:
+        token = self.coordination.tokens.by_name.get(op.name)
+        if token is not None and self.coordination.tokens.update(token, op):
+            self._end_sessions_of(token)
+            self.coordination.leases.disown(token.id)
+        return token is not None
+
+    def _end_sessions_of(self, token: TokenRecord) -> None:
+        """Close a token's sessions. Its leases don't end at once, because their holders may not have heard of this."""
         for session in [*self.coordination.tokens.sessions[token.id]]:
             self._close_session(session)
         self.coordination.leases.cut_short(token.id, guard.LEASES_END_WITHIN)
-        self.coordination.tokens.remove(token, why)
 
     # -- operations -------------------------------------------------------------------------------------------
 
@@ -659,6 +669,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.Expiring: StateMachine._expiring,
     cmd.Fenced: StateMachine._fenced,
     cmd.CreateToken: lambda self, op: self.coordination.tokens.create(op),
+    cmd.UpdateToken: StateMachine._update_token,
     cmd.RevokeToken: StateMachine._revoke_token,
     cmd.AsToken: StateMachine._as_token,
     cmd.RefusedWrite: lambda self, op: op.result,

@@ -25,6 +25,7 @@ from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
+from replidict.node.deadline_history import DeadlineHistory
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
@@ -125,6 +126,7 @@ class RaftNode(DictCopy, EngineListener):
         self.shrinker = Shrinker(store, self.engine.clock)
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
+        self.deadline_history = DeadlineHistory(machine.applied_index)
         self.observers: tuple[ApplyObserver, ...] = ()
         self.after_snapshot: Callable[[], None] = lambda: None
         """Called when a snapshot has replaced the state and the log."""
@@ -183,6 +185,8 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def on_changes(self, changes: Changes) -> None:
         super().on_changes(changes)
+        if changes.retimed:
+            self.deadline_history.add(changes.retimed, changes.index)
         for observer in self.observers:
             observer.on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
@@ -197,6 +201,7 @@ class RaftNode(DictCopy, EngineListener):
     def on_snapshot_installed(self) -> None:
         self.scrubber.restart_pass()
         self.cluster_clock.on_snapshot_installed()
+        self.deadline_history = DeadlineHistory(self.machine.applied_index)
         super().on_snapshot_installed()
         for observer in self.observers:
             observer.on_snapshot_installed()

@@ -1,8 +1,9 @@
-"""Creates, lists and revokes access tokens, for the public API and for the clients of a node."""
+"""Creates, updates, lists and revokes access tokens, for the public API and for the clients of a node."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import EllipsisType
 
 from replidict.copy.calls import Prepared
 from replidict.copy.leases import milliseconds
@@ -14,7 +15,7 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import text_of, ttl_of, warn_caller
 from replidict.options import Seconds
 from replidict.status import TokenInfo
-from replidict.token_keys import new_token, parse_token
+from replidict.token_keys import PREFIX, new_token, parse_token
 
 PREFIXES_MAX = 1000
 """How many prefixes `read` may have, and `write`."""
@@ -57,6 +58,27 @@ def create(
     token = parse_token(text)
     yield from add(waiter, creation(name, token.id, token.verifier, read, write, ttl, under), seconds)
     return text
+
+
+def update(
+    waiter: Waiter,
+    name: str,
+    read: Prefixes | None,
+    write: Prefixes | None,
+    ttl: Seconds | EllipsisType | None,
+    seconds: float,
+    under: str,
+) -> Steps[None]:
+    """Change what is given of a token. Raises `KeyError` if there is none with this name."""
+    if text_of(name, "name", 1).strip().startswith(PREFIX):  # `KeyError` and the log would repeat it
+        raise ValueError("give the token's name, not the token itself")
+    read = None if read is None else _prefixes_of(read, "read", under)
+    write = None if write is None else _prefixes_of(write, "write", under)
+    ttl_ms = None if ttl is None or ttl is ... else milliseconds(ttl_of(ttl))
+    size = 128 + sum(map(len, (name, *(read or ()), *(write or ()))))
+    operation = cmd.UpdateToken(name, read, write, ttl is not ..., ttl_ms)
+    if not (yield from waiter.write(Prepared(operation, size), seconds)):
+        raise KeyError(name)
 
 
 def listed(waiter: Waiter, seconds: float) -> Steps[tuple[TokenInfo, ...]]:

@@ -6,7 +6,7 @@ Rules:
 
 1. Both sides run as the same user, or have authenticated, and trust each other. Even so, each side closes the
    connection if it receives an invalid message. A process with an access token is not trusted (see
-   `server.token_feed`).
+   `server.feeds.token_feed`).
 2. The two processes may run different releases. They check compatibility by exchanging `Attach` and its answer,
    `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may only be
    added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is increased.
@@ -102,6 +102,15 @@ class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """For a new watch: the revision that its caller has named, which may be higher, or None for "from now on"."""
 
 
+class Resume(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The partial copy that a process already has. If the first update is not whole, it has only what has changed
+    since. Its rows then lack the values that the copy has."""
+
+    index: int
+    revision: int
+    prefixes: list[bytes]
+
+
 class Subscribe(_AttachMessage, frozen=True, tag=15):
     """What a process that copies only some keys wants to be told. The first one is part of `Attach` or `Connect`. Later
     ones only add `watches` and `pins`. Answer: `Effects`."""
@@ -114,6 +123,8 @@ class Subscribe(_AttachMessage, frozen=True, tag=15):
     leases: list[int] = []
     requests: list[tuple[int, str | None]] = []
     """The process's requests, each with the name of its lock, or None for a job."""
+    resume: Resume | None = None
+    """A node of release 0.5.0 ignores this."""
 
 
 class AskQuery(_AttachMessage, frozen=True, tag=16):
@@ -405,6 +416,8 @@ class Connected(_AttachMessage, frozen=True, tag=9):
 
     identity: str
     address: str
+    old_secret: bool = False
+    """Whether the process has proved another secret than the node's first."""
 
 
 class Pong(_AttachMessage, frozen=True, tag=10):
@@ -435,15 +448,18 @@ class Effects(_AttachMessage, frozen=True, tag=12):
 
 
 class Granted(_AttachMessage, frozen=True, tag=100):
-    """Follows `Connected` if the process has a token, and says what that allows (see `machine.access.rights`)."""
+    """Follows `Connected` if the process has a token, and says what that allows (see `machine.access.rights`). It
+    is sent again, between two updates, if the token gets more rights. It takes effect with the next update."""
 
     name: str
     read: tuple[str, ...]
     write: tuple[str, ...]
+    generation: int = 0
+    """As in `TokenRecord`."""
 
 
 class TokenEnded(_AttachMessage, frozen=True, tag=101):
-    """The last message to a process whose token was revoked or has expired."""
+    """The last message to a process whose token was revoked, has expired or has lost a right."""
 
     why: str
     outcomes: bytes

@@ -9,7 +9,7 @@ Rules:
 2. If the connection is lost, a request for a read index is answered with None, and `Reads` retries it.
 3. A cluster whose directories were replaced with older copies keeps its identity. If its log is still shorter than this
    copy's, a read index shows that, so each new connection requests one. If the log has grown since, the node finds that
-   the copy's last entry is from another term than its own (see `server.copy_feed`). Either way, the copy stops.
+   the copy's last entry is from another term than its own (see `server.feeds.copy_feed`). Either way, the copy stops.
 """
 
 from __future__ import annotations

@@ -89,6 +89,7 @@ class NetworkLink(NodeLink):
         self._health = NodeHealth()
         self._accepted_lag = FAILOVER_AFTER
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
+        self._old_secret = False
         self._pong: msg.Pong | None = None
         self._ping_at = -inf
         self._stepped_at = self._heard_at = self._led_at = self._answered_at = clock()
@@ -144,7 +145,8 @@ class NetworkLink(NodeLink):
 
     @override
     def own_status(self, status: Status) -> Status:
-        return replace(status, sharing="connected")
+        is_refused = not self.accepted and self.search.has_wrong_secret
+        return replace(status, sharing="connected", old_secret=self._old_secret or is_refused)
 
     # -- the copy's thread --------------------------------------------------------------------------------------------
 
@@ -300,7 +302,8 @@ class NetworkLink(NodeLink):
             case msg.Pong():
                 self._pong, self._answered_at = message, message.echo
                 self._judge(message, self.post)
-            case msg.Connected(identity, address):
+            case msg.Connected(identity, address, old_secret):
+                self._note_secret(address, old_secret)
                 self.address, self.accepted = address, True
                 self.search.on_accepted(self.host, identity)
                 self.copy.on_accepted()
@@ -310,6 +313,15 @@ class NetworkLink(NodeLink):
                 raise WireError("refused", why)
             case _:
                 self.copy.on_message(message)
+
+    def _note_secret(self, address: str, is_old: bool) -> None:
+        if is_old and not self._old_secret:
+            why = (
+                f"uses a secret that {address} still accepts, but that is not its first. If the cluster's secret is "
+                "being changed, restart this program with the new one before the old one is removed"
+            )
+            self._log_throttle.log("old secret", self.clock(), why)
+        self._old_secret = is_old
 
     def _on_side(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)

@@ -23,6 +23,7 @@ from math import inf
 from typing import Any, Protocol
 
 from replidict.errors import AccessDenied, ReplidictError, SecurityError, StorageError
+from replidict.security import DIFFERENT_SECRETS
 from replidict.transport.framing import FrameConnection
 from replidict.transport.proofs import origin_of
 
@@ -129,6 +130,11 @@ class NodeSearch:
     def denial(self) -> type[SecurityError] | None:
         """The class of the error if an attempt has failed because of the token, the secret or the certificates."""
         return next((kind for kind in (AccessDenied, SecurityError) if self._trusted_failure(kind)), None)
+
+    @property
+    def has_wrong_secret(self) -> bool:
+        """Whether a node has refused this process's secret."""
+        return DIFFERENT_SECRETS in self.reasons()
 
     def reasons(self) -> str:
         """Return why each address has failed, for an error message."""

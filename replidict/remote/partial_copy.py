@@ -6,18 +6,19 @@ Rules:
 2. An update is applied as a whole, and the keys first. So a caller that gets an answer or an event finds the copy at
    least as new.
 3. New watches and pins are sent before any later write or read, so that they include its effect.
-4. After reconnecting, the process gets its keys, leases and requests again, and repeats its unanswered writes and
-   queries. Its watches continue from the history of the new node.
+4. After reconnecting, the process gets its leases and requests again, and repeats its unanswered writes and queries.
+   Its keys and watches continue from the history of the new node. If that is too short, it gets all its keys again.
 5. A node of release 0.5.0 sends the log instead while its cluster is at feature level 4. The process ignores that, and
    connects again once the level has risen.
 6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
-7. With an access token, the copy has only what that may read. When the node says that the token has ended, it stops.
+7. With an access token, the copy has only what that may read. New rights take effect with the update that has their
+   keys. If the token has ended or lost a right, the copy stops.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -25,6 +26,7 @@ from math import inf
 from operator import itemgetter
 from typing import Any
 
+from msgspec.structs import replace as replace_in
 from typing_extensions import override
 
 from replidict.copy import effects as fx
@@ -84,6 +86,8 @@ class PartialCopy(RemoteCopy):
         self._progress: fx.Progress | None = None
         self._standings: dict[int, fx.Standing] = {}
         self._series: set[str] = set()
+        self._granted: msg.Granted | None = None  # the rights that come with the next update
+        self._generation: int | None = None
         self._token_ended: AccessDenied | None = None
         self._waits_for_level = False  # rule 5
         self.locks.standing_of = self._standing_of
@@ -165,12 +169,19 @@ class PartialCopy(RemoteCopy):
     def subscription(self) -> msg.Subscribe:
         self._forget_ended()
         self._new_pins.clear()
-        prefixes = [*map(pack_text, self.prefixes)]
+        prefixes = [*map(pack_text, self._wanted)]
         pins = self._pin([*self._pins])
         # A token may name only so many leases. The granted ones come first, and the node learns of the pending ones
         # from the batches that request them.
         leases = self.leases.held[: LEASES_MAX if self.proposals.has_token else None]
-        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*leases], self.locks.open)
+        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*leases], self.locks.open, self._resume())
+
+    def _resume(self) -> msg.Resume | None:
+        """Describe the copy for a new node, unless that couldn't verify which log it is from."""
+        index, term_id = self.link.position
+        if not (self.has_state and self.prefixes) or term_id is None:
+            return None
+        return msg.Resume(index, self.machine.revision, [*map(pack_text, self.prefixes)])
 
     @override
     def before_sending(self) -> None:
@@ -239,7 +250,7 @@ class PartialCopy(RemoteCopy):
                     self._update.append(effect)
             return
         if isinstance(message, msg.Granted):
-            self._on_granted(Access(message.name, message.read, message.write))
+            self._granted = message
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
         elif isinstance(message, msg.StateHeader | msg.Rows | msg.Entries):
@@ -252,14 +263,21 @@ class PartialCopy(RemoteCopy):
             self.link.post(msg.Cancel(ended))
         super().on_message(message)
 
-    def _on_granted(self, access: Access) -> None:
-        """Copy what the token may read. Stop if that is nothing of a wanted prefix, which would look empty."""
-        self.access, self.prefixes = access, access.visible(*self._wanted)
+    def _take_rights(self) -> Access | None:
+        """Return the rights that come with this update, if any. If they can't be used, have the next step stop."""
+        granted, self._granted = self._granted, None
+        if granted is None:
+            return None
+        access = Access(granted.name, granted.read, granted.write)
         for prefix in self._wanted:
-            if prefix and not access.visible(prefix):
+            if prefix and not access.visible(prefix):  # it would look empty
                 self._token_ended = AccessDenied(
                     f"{access.reads_nothing(prefix)}: give it that right, or remove the prefix from copy="
                 )
+        if self._generation not in (None, granted.generation):
+            self._token_ended = access.narrowed()
+        self._generation = granted.generation
+        return access
 
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
@@ -282,46 +300,78 @@ class PartialCopy(RemoteCopy):
         )
 
     def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
-        machine, before = self.machine, self._progress
+        machine = self.machine
         if progress.index < machine.applied_index and self.has_state:
             raise WireError("protocol", "an update that is older than this copy")
+        is_routine = self.reads.is_served and not (progress.is_whole or progress.system_rows or self._granted)
+        if is_routine and len(update) == 1 and type(update[0]) is fx.Answer:  # the short path of a plain read
+            machine.mirror({}, progress.revision)
+            self._note_progress(progress)
+            self._watches.on_update([], [], progress.revision)
+            self.reads.on_answer(update[0])
+            return
+        access = self._take_rights()
+        if self._token_ended is None:
+            self._apply_effects(update, progress, access)
+
+    def _note_progress(self, progress: fx.Progress) -> None:
+        if self._progress is not None and self._progress.destroyed != progress.destroyed:
+            self._series = set()
+        self._progress = progress
+        self.machine.applied_index = progress.index
+        self.machine.coordination.clock.now = progress.clock
+
+    def _apply_effects(self, update: list[fx.Effect], progress: fx.Progress, access: Access | None) -> None:
+        machine = self.machine
+        has_gap = progress.is_whole or not self.reads.is_served  # whether the process may have missed outcomes
         kinds: dict[type, list[Any]] = defaultdict(list)
         for effect in update:
             kinds[_GROUPS.get(type(effect), type(effect))].append(effect)
         if progress.system_rows is not None:
             machine.use_settings(progress.system_rows)
-        self._apply_leases(kinds[fx.LeaseState], progress)
-        self._apply_keys(kinds[fx.Row], progress)
-        if self._pinned and not progress.is_whole:
+        self._apply_leases(kinds[fx.LeaseState], has_gap)
+        prefixes = self.prefixes if access is None else access.visible(*self._wanted)
+        self._apply_keys(kinds[fx.Row], progress, prefixes)
+        if access is not None:
+            self.access, self.prefixes = access, prefixes
+        if self._pinned and not has_gap:
             self._keep_history(kinds[fx.Row])
-        machine.applied_index, self._progress = progress.index, progress
-        if progress.is_whole or before is None or before.destroyed != progress.destroyed:
-            self._series = set()
+        self._note_progress(progress)
         self._apply_standings(kinds[fx.Standing])
         self._watches.on_update(kinds[fx.Watching], kinds[fx.WatchEvent], progress.revision)
-        if progress.is_whole:
+        if has_gap:
+            self._series = set()
             self.on_snapshot_installed()  # first, so that a dropped session doesn't cause a write to be sent again
             self.has_state = self.reads.is_served = True
         for outcome in kinds[fx.BatchOutcome]:
             self.proposals.on_outcome(_outcome_of(outcome))
-        if not progress.is_whole and (kinds[fx.LeaseState] or kinds[fx.Standing]):
+        if not has_gap and (kinds[fx.LeaseState] or kinds[fx.Standing]):
             leases = dict.fromkeys(f"lease:{each.lease}" for each in kinds[fx.LeaseState])
             self.on_changes(Changes(system_rows=leases, requests=tuple(each.request for each in kinds[fx.Standing])))
         for answer in kinds[fx.Answer]:
             self.reads.on_answer(answer)
 
-    def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress) -> None:
-        changed: dict[Hashable, Item | None] = {}
+    def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress, prefixes: tuple[str, ...]) -> None:
+        """`prefixes` are those that the process copies from this update on."""
+        machine, changed = self.machine, dict[Hashable, Item | None]()
         for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
-            if self.copies(key) or key in self._pinned:  # the node may not know yet that a pin has ended
+            if fx.is_under(key, prefixes) or key in self._pinned:  # the node may not know yet that a pin has ended
                 changed[key] = effect if type(effect) is fx.Row else None
-        rows = sorted([(row.position, key, row) for key, row in changed.items() if row is not None], key=itemgetter(0))
-        stored = {key: row for _, key, row in rows}  # new keys must be added in insertion order
+        if not (progress.is_whole or self.reads.is_served):
+            self._add_unchanged_values(changed)
         if progress.is_whole:
-            self.machine.mirror_all(stored, progress.revision)
+            machine.mirror_all(_in_order(changed), progress.revision)
+        elif prefixes != self.prefixes:  # the new keys belong between the others
+            machine.mirror_all(_in_order(machine.items | changed), progress.revision)
         else:
             removed: dict[Hashable, Item | None] = {key: None for key, row in changed.items() if row is None}
-            self.machine.mirror(removed | stored, progress.revision)
+            machine.mirror(removed | _in_order(changed), progress.revision)
+
+    def _add_unchanged_values(self, changed: dict[Hashable, Item | None]) -> None:
+        """Complete the rows for which the first update of a connection has only the deadline and the lease."""
+        for key, row in changed.items():
+            if row is not None and (kept := self.machine.items.get(key)) is not None and kept.revision == row.revision:
+                changed[key] = replace_in(row, value=kept.value)
 
     def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
         """Record when pinned keys were stored (rule 6)."""
@@ -331,13 +381,12 @@ class PartialCopy(RemoteCopy):
                 history.keep([KeyChange(each.position, each.key, each.value, each.revision, None, "set")])
                 history.newest = history.announced = each.revision
 
-    def _apply_leases(self, states: list[fx.LeaseState], progress: fx.Progress) -> None:
+    def _apply_leases(self, states: list[fx.LeaseState], has_gap: bool) -> None:
         clock = self.machine.coordination.clock
-        if progress.is_whole:
+        if has_gap:
             clock.leases.remove_all([*clock.leases.entries.keys() - {each.lease for each in states}])
         for each in states:
             clock.leases.set(each.lease, each.deadline)
-        clock.now = progress.clock
 
     def _apply_standings(self, standings: list[fx.Standing]) -> None:
         for each in standings:
@@ -356,6 +405,12 @@ class PartialCopy(RemoteCopy):
 
 _GROUPS: dict[type, type] = {fx.Removed: fx.Row, fx.SessionOutcome: fx.BatchOutcome}
 """The kinds of effect that must stay in order with another kind."""
+
+
+def _in_order(items: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
+    """Return the items that are not None, in the dict's insertion order."""
+    rows = sorted([(row.position, key, row) for key, row in items.items() if row is not None], key=itemgetter(0))
+    return {key: row for _, key, row in rows}
 
 
 def _outcome_of(effect: fx.SessionOutcome | fx.BatchOutcome) -> SessionOpened | BatchApplied:

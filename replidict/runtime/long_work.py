@@ -56,3 +56,18 @@ def free(elements: list[Any]) -> None:
         keep_alive()
         del elements[-PIECE:]
     elements.clear()
+
+
+def in_parts(entries: Iterable[Element], size: Callable[[Element], int], most: int) -> Iterator[list[Element]]:
+    """Split entries into parts. `size` returns the size of an entry in bytes. A part is
+    complete as soon as its total size is at least `most` bytes."""
+    part: list[Element] = []
+    total = 0
+    for entry in entries:
+        part.append(entry)
+        total += size(entry)
+        if total >= most:
+            yield part
+            part, total = [], 0
+    if part:
+        yield part

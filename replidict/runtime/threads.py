@@ -445,6 +445,10 @@ class Background(Protocol):
         """Wait until the current job has finished."""
 
 
+NO_THREAD = "this node can't start another thread: try again"
+"""The error message for a request that `Workers.put` has refused."""
+
+
 class Workers:
     """A limited number of threads for one kind of work. Any thread or signal handler may use it."""
 

@@ -40,7 +40,8 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import user_id
 from replidict.runtime.threads import Latch
 from replidict.server.codec_relay import RelayedCodec
-from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
+from replidict.server.feeds.copy_feed import CopyFeed, Subscriber
+from replidict.server.feeds.log_feed import too_old
 from replidict.server.relay import Relay
 from replidict.status import Status
 from replidict.transport import unix
@@ -231,7 +232,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"{message.release}, and the two do not understand each other: restart both with the same"
             )
         elif process.release.level < max(node.machine.level, OLDEST.level):
-            why = too_old(process)
+            why = too_old(process.release)
         # The cluster id is empty if the process attached before the node became a member.
         elif message.node_id not in ("", identity.node_id) or message.cluster_id not in ("", identity.cluster_id):
             why = (
@@ -257,11 +258,10 @@ class AttachedProcesses(CopyFeed[_Process]):
             if not message.in_use:
                 return
             process.leases.update(message.leases)
-            process.sent = message.applied if message.node_id else -1
             process.oldest_state, process.term_id = message.applied, message.term_id
             process.attached, process.leaves = next(self._order), None
             self._reported = None
-            self._begin_feed(process, message.subscribe)
+            self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
             logger.info("%s: process %s attached", node.engine.address, process.pid)
             return
         self._send(process, msg.AttachRefused(why))

@@ -9,7 +9,9 @@ Rules:
 4. While no process is connected, nothing here runs in the node's steps.
 5. A connection that doesn't begin with `Connect` is a process's side connection. It gets answers, and nothing else.
 6. A process with an access token never gets the log (see `token_feed`). Once the token has ended, the process is told
-   so, and nothing else is sent to it or accepted from it.
+   so, and nothing else is sent to it or accepted from it. The same happens if the token loses a right.
+7. If a token changes before a process's first update, this node may just be catching up with a change that the process
+   already knows. So the process is only made to connect again.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 from typing_extensions import override
 
 from replidict.copy.effects import encode_effects
@@ -34,9 +36,10 @@ from replidict.protocol import copy_messages as msg
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import descriptor_limit
-from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
-from replidict.server.effect_feed import EffectFeed
-from replidict.server.token_feed import Allowance, TokenFeed
+from replidict.server.feeds.copy_feed import CopyFeed, Subscriber
+from replidict.server.feeds.effect_feed import EffectFeed
+from replidict.server.feeds.log_feed import too_old
+from replidict.server.feeds.token_feed import Allowance, TokenFeed
 from replidict.server.token_holders import check_message, check_parts
 from replidict.status import without_digest
 from replidict.transport.framing import FrameConnection, WireError
@@ -63,6 +66,7 @@ class IncomingConnection(FrameConnection, Protocol):
     """The connection of a process that has authenticated."""
 
     remote: str
+    old_secret: bool
 
     @property
     def token_id(self) -> str | None:
@@ -172,12 +176,10 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         address = self._node.engine.address
         # The next step replaces the status if it is outdated.
         process.accepted, process.status = True, self._status if process.token is None else self._token_status
-        process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
+        process.oldest_state = message.applied
         process.term_id = message.term_id
-        self._send(process, msg.Connected(cluster_identity(self._node), address))
-        if process.token is not None:
-            self._send(process, msg.Granted(*astuple(process.token.access)))
-        self._begin_feed(process, message.subscribe)
+        self._send(process, msg.Connected(cluster_identity(self._node), address, process.connection.old_secret))
+        self._begin_feed(process, message.subscribe, has_copy=message.has_copy)
         self._pong(process, message.sent)
         self._note_releases()
         how = "" if process.token is None else f" with the token {process.token.access.name!r}"
@@ -188,7 +190,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if message.version != msg.VERSION:
             return msg.AttachRefused(f"its release of replidict can't serve release {message.release}: use the same")
         if process.release.level < node.machine.level:
-            return msg.AttachRefused(too_old(process))
+            return msg.AttachRefused(too_old(process.release))
         if node.loaded_at is None:
             why = f"it is a new member, and has not received the cluster's data yet: check {node.needed}"
             return msg.AttachRefused(why, try_again=True)
@@ -216,7 +218,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             engine = self._node.engine
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
             state, time = engine.state, self._node.cluster_clock.now()
-            if (effects := process.effects) is not None:
+            if isinstance(effects := process.feed, EffectFeed):
                 if self._reported is None:  # there was no step since the first process came, so there is no status
                     self._report_status(engine.clock())
                 self._send_status(process)
@@ -239,22 +241,40 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         return True
 
     def _check_tokens(self) -> None:
-        """Dismiss the processes whose token has ended (rule 6)."""
+        """Attend to the processes whose token has ended or changed (rules 6 and 7)."""
         tokens = self._node.machine.coordination.tokens
         if self._checked_tokens is tokens.version:
             return
         self._checked_tokens = tokens.version
         for process in self._processes.values():
-            if process.token is not None and process.token.id not in tokens.by_id and not process.is_dismissed:
-                effects = process.effects
-                outcomes, is_complete = effects.last_outcomes() if isinstance(effects, TokenFeed) else ([], False)
+            if (known := process.token) is None or process.is_dismissed:
+                continue
+            token, feed = tokens.by_id.get(known.id), process.feed
+            if token is None:
+                self._dismiss(process, known.access.ended())
+            elif (token.access, token.generation) == (known.access, known.generation):
+                continue
+            elif not isinstance(feed, TokenFeed):  # no rights have been used yet
+                process.token = token
+            elif not feed.has_begun:
                 self._end_feed(process)
                 process.is_dismissed = True
-                process.commands.clear()
-                self._send(
-                    process, msg.TokenEnded(str(process.token.access.ended()), encode_effects(outcomes), is_complete)
-                )
-                self._dismissed.append((self._node.engine.clock() + FAREWELL, process))
+                process.connection.close()
+                self._visit(process)
+            elif token.generation == known.generation:
+                process.token = token
+                feed.widen(token)
+            else:
+                self._dismiss(process, known.access.narrowed())
+
+    def _dismiss(self, process: _RemoteProcess, why: AccessDenied) -> None:
+        feed = process.feed
+        outcomes, is_complete = feed.last_outcomes() if isinstance(feed, TokenFeed) else ([], False)
+        self._end_feed(process)
+        process.is_dismissed = True
+        process.commands.clear()
+        self._send(process, msg.TokenEnded(str(why), encode_effects(outcomes), is_complete))
+        self._dismissed.append((self._node.engine.clock() + FAREWELL, process))
 
     @override
     def _new_effects(self, process: _RemoteProcess) -> EffectFeed:

@@ -53,7 +53,8 @@ from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswe
 from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.threads import Workers, clock
+from replidict.runtime.long_work import in_parts
+from replidict.runtime.threads import NO_THREAD, Workers, clock
 from replidict.security import check_id, member_of
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.discovery import answer_to
@@ -177,7 +178,6 @@ POOLS: dict[msg.Pool, int] = {"waits": 16, "changes": 4, "looks": 4, "lists": 4,
 TOKEN_POOLS: dict[msg.Pool, int] = {"waits": 8, "changes": 1, "looks": 2, "lists": 2, "copies": 1, "watches": 32}
 """The same for the requests of one token."""
 
-NO_THREAD = "this node can't start another thread: try again"
 FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
 PIECE_BYTES = 256 * 1024
 KEYS_BYTES = 64 * 1024
@@ -686,18 +686,3 @@ def _keys_answers(request: Request, keys: Iterable[bytes]) -> Iterator[Answer]:
 def size_of(entry: msg.EncodedEntry) -> int:
     """Return the approximate size of an entry in an answer, in bytes."""
     return entry.size + 8
-
-
-def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
-    """Split the entries of an answer into parts. `size` returns the size of an entry in bytes. A part is
-    complete as soon as its total size is at least `most` bytes."""
-    part: list[T] = []
-    total = 0
-    for entry in entries:
-        part.append(entry)
-        total += size(entry)
-        if total >= most:
-            yield part
-            part, total = [], 0
-    if part:
-        yield part

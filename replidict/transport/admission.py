@@ -213,10 +213,10 @@ class Clients:
             self._end_requests(number)
 
     def _ended(self, client: ClientState) -> FailedAnswer | None:
-        """Return the error for a client whose token has ended, or None."""
-        if client.token is None or self.access_of(client.token.id) is not None:
-            return None
-        return FailedAnswer(0, *pack(client.token.access.ended()))
+        """Return the error for a client whose token has ended or lost a right, or None."""
+        token = client.token
+        error = None if token is None else token.access.refusal(self.access_of(token.id))
+        return None if error is None else FailedAnswer(0, *pack(error))
 
     def _end_requests(self, number: int) -> None:
         client = self._clients.get(number)

@@ -16,7 +16,7 @@ from replidict.errors import AccessDenied, ReplidictError, SecurityError, printa
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
-from replidict.security import Security, split_address
+from replidict.security import DIFFERENT_SECRETS, Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
@@ -284,6 +284,8 @@ class WireSession:
         """Whether the peer has authenticated as a node of this cluster."""
         self.token_id: str | None = None
         """The id of the token with which a client has authenticated. None for all other peers."""
+        self.old_secret = False
+        """Whether the caller has proved another secret than this side's first."""
         self.names_token = False
         """Set while the peer's `Hello` names a token. The owner must then call `answer_token`, or refuse it."""
         self.unwelcome: str | None = None
@@ -617,7 +619,8 @@ class WireSession:
             one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
             if self._security.token is not None:
                 self._refuse("secret", f"{other} can't prove that it belongs to the cluster of this token")
-            self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
+            self._refuse("secret", f"{one} and {other} {DIFFERENT_SECRETS}: give both the same secret=")
+        self.old_secret = self._sides is not expected[0]
         if self.is_client:
             return
         self.proven = True

@@ -36,6 +36,7 @@ class ProcessConnection:
         """The host at the other end, for log messages."""
         self.token_id = connection.session.token_id
         """The id of the token with which the process has authenticated, or None if it may do everything."""
+        self.old_secret = connection.session.old_secret
 
     def listen(self, on_message: Handler, on_activity: Callable[[], None]) -> None:
         """Set the callbacks, which are the same as those of a `UnixConnection`."""

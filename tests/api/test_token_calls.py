@@ -176,6 +176,7 @@ REFUSED = {
     "ReplicatedDict.popitem": lambda d: d.popitem(),
     "ReplicatedDict.create_token": lambda d: d.create_token("more", write=""),
     "ReplicatedDict.tokens": lambda d: d.tokens(),
+    "ReplicatedDict.update_token": lambda d: d.update_token("app", write=""),
     "ReplicatedDict.revoke_token": lambda d: d.revoke_token("app"),
     "ReplicatedDict.add_peer": lambda d: d.add_peer(blocking(d).status().address),
     "ReplicatedDict.remove_peer": lambda d: d.remove_peer(blocking(d).status().address),

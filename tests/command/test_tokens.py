@@ -62,6 +62,7 @@ COMMANDS = {
     "bench": Lines(refused=("--seconds 0.1 --connections 1",)),
     "token create": Lines(refused=("more --write app/",)),
     "token list": Lines(refused=("",)),
+    "token update": Lines(refused=("app --write other/",)),
     "token revoke": Lines(refused=("app",)),
 }
 WITHOUT_A_NODE = {"serve", "history", "restore", "recover", "inspect"}

@@ -205,6 +205,23 @@ def test_a_token_ends_with_one_entry(how):
     assert machine.system_rows.keys() == {"level", "clock", "token"} and not machine.coordination.clock.deadlines
 
 
+def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
+    """A new session can't keep the old locks. With only more rights or a new ttl, all stay. Snapshots agree."""
+    session = Session(machine)
+    assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
+    assert do(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
+    assert session(put("flags/a"), cmd.RenewLeases([1])) == [1, 1]
+    do(machine, cmd.UpdateToken("app", None, ("flags/",), False, None))
+    machine.take_changes()
+    for each in (reloaded(machine), machine):
+        assert session.number not in each.sessions and each.coordination.tokens.by_id["id"].generation == 1
+        assert Session(each)(cmd.RenewLeases([1]), put("flags/b")) == [0, 2]
+        apply_next(each, cmd.encode(cmd.Tick(guard.LEASES_END_WITHIN)))
+        assert not each.coordination.locks.by_name and each.coordination.tokens.by_id
+        apply_next(each, cmd.encode(cmd.Tick(60_000)))
+        assert not each.coordination.tokens.by_id
+
+
 def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
     """A restored dict has lost its sessions, and numbers them anew."""
     number = Session(machine).number

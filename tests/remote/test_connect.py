@@ -19,7 +19,7 @@ from replidict.protocol import copy_messages as msg
 from replidict.protocol.client_messages import GetStatusRequest
 from replidict.remote.connected_runner import link_of
 from replidict.security import split_address
-from replidict.server import copy_feed
+from replidict.server.feeds import log_feed
 from replidict.storage.offline import survivors
 from replidict.transport import admission, process_connections, tcp_transport
 from replidict.transport.process_connections import ProcessConnection
@@ -295,7 +295,7 @@ def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):
             for number in range(300):
                 node["k"] = number, bytes(100_000)
             queued = process.connection._connection.queued
-            assert 0 < queued < process_connections.FULL_BYTES + 2 * copy_feed.CHUNK_BYTES
+            assert 0 < queued < process_connections.FULL_BYTES + 2 * log_feed.CHUNK_BYTES
             monkeypatch.setattr(tcp_transport, "PROCESS_SILENCE", 0.0)
             wait_until(lambda: not served_by(node), "the node has disconnected the process")
             monkeypatch.undo()
@@ -304,7 +304,7 @@ def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):
 
 def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent):
     """However fast the process reads, the node takes a step between any two chunks."""
-    monkeypatch.setattr(copy_feed, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
     with single(tmp_path / "n") as (node, address):
         node.update(dict.fromkeys(range(20)))
         raft_node = node_of(node)
@@ -335,7 +335,7 @@ def test_a_forked_child_has_its_own_connection(tmp_path):
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
     """As `connect` does, it doesn't give up on a download that takes longer than the timeout."""
-    monkeypatch.setattr(copy_feed, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
     with single(tmp_path / "n") as (node, address), connect(address) as d:
         node.update(dict.fromkeys(range(3)))
         if (child := os.fork()) == 0:

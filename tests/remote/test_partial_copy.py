@@ -30,7 +30,7 @@ from replidict.machine.key_runs import KeyRuns
 from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.remote.network_link import NetworkLink
-from replidict.server import effect_feed
+from replidict.server.feeds import chunks
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
 from tests.support.internals import copy_of, runner_of
@@ -160,8 +160,8 @@ def test_a_copied_key_follows_its_deadline_and_its_lease(node, connect):
 
 
 def test_a_large_dict_is_searched_and_sent_in_pieces(node, connect, monkeypatch):
-    monkeypatch.setattr(effect_feed, "SEARCH_AT_ONCE", 50)
-    monkeypatch.setattr(effect_feed, "CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(chunks, "SEARCH_AT_ONCE", 50)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 10_000)
     node.update({f"{kind}/{number * 7 % 500:03}": number for number in range(500) for kind in ("flags", "users")})
     d = connect("flags/")
     node.update({f"{kind}/new {number}": number for number in range(200) for kind in ("users", "flags")})
@@ -546,7 +546,7 @@ def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, conn
 
 def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monkeypatch):
     """Meanwhile `connect` does not time out, and the process does not look for another node."""
-    monkeypatch.setattr(effect_feed, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1000)
     node.update({f"flags/{number}": number for number in range(100)})
     d = connect("flags/")
     copy, on_message, arriving = copy_of(d), copy_of(d).on_message, []

@@ -24,8 +24,8 @@ from replidict.machine.decoding import has_more_parts
 from replidict.machine.key_range import KeyRange
 from replidict.operations import token_answers
 from replidict.protocol import copy_messages as msg
-from replidict.server import token_feed
-from replidict.server.effect_feed import TRANSACT_LOCKS_MAX
+from replidict.server.feeds import token_feed
+from replidict.server.feeds.effect_feed import TRANSACT_LOCKS_MAX
 from replidict.server.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
 from replidict.token_keys import parse_token
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until

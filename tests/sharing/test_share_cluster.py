@@ -17,7 +17,7 @@ from replidict.api.internals import let_attach
 from replidict.copy import proposals
 from replidict.remote.link import NodeLink
 from replidict.runtime.threads import clock
-from replidict.server import copy_feed
+from replidict.server.feeds import copy_feed
 from tests.support.clusters import (
     QUICK,
     Dict,

@@ -27,7 +27,7 @@ from replidict.machine import outcomes
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink
-from replidict.server import copy_feed
+from replidict.server.feeds import copy_feed
 from replidict.storage import ballast, directory
 from replidict.transport import unix
 from replidict.transport.framing import frame

@@ -20,7 +20,7 @@ from typing import Any
 
 from replidict.copy.locks import HELD, LockSpec
 from replidict.copy.watch_history import History
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import AccessDenied, ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
 from replidict.options import FRAME_MAX, Options
@@ -48,7 +48,7 @@ class SimulatedEnd:
     ) -> None:
         self._world, self._rng, self.name, self._clock, self.run = world, rng, name, clock, run
         self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
-        self.token_id = None
+        self.token_id, self.old_secret = None, False
         self.unread, self._free_at = 0, 0.0
         self._in_flight: deque[Callable[[], None]] = deque()
         self.listen(lambda body: None, lambda: None)
@@ -176,7 +176,7 @@ class Listeners:
             ours.post(lambda: theirs.dead or self.serving[address].add(theirs))
 
         ours.other = theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
-        theirs.other = ours
+        theirs.other, theirs.token_id = ours, ours.token_id
         self.ends[address].append(theirs)
         if node is not None:
             self.histories[ours.name, address] = node.history
@@ -195,7 +195,7 @@ class ConnectedProcess:
 
     def __init__(
         self, listeners: Listeners, name: str, addresses: list[str], *, rate: float = 1.0,
-        copy: tuple[str, ...] | None = None,
+        copy: tuple[str, ...] | None = None, token_id: str | None = None,
     ) -> None:  # fmt: skip
         """`copy` has the prefixes to copy, or None for all keys."""
         self.name = self.address = name
@@ -220,6 +220,8 @@ class ConnectedProcess:
         )
         kind = RemoteCopy if copy is None else partial(PartialCopy, prefixes=copy)
         self.copy = kind(DEFAULT_CODEC, Options(), self._wake, link)
+        self._token_id = token_id
+        self.copy.proposals.has_token = token_id is not None
         self._wake()
 
     @property
@@ -247,6 +249,7 @@ class ConnectedProcess:
     def dial(self, address: str, target: str, on_message: Callable[[bytearray], None]) -> SimulatedEnd:
         end = SimulatedEnd(self._world, self.rng, self.name, self.clock, self.run)
         end.listen(on_message, lambda: None)
+        end.token_id = self._token_id
         self.listeners.connect(end, target, self.rng)
         return end
 
@@ -283,7 +286,7 @@ class ConnectedProcess:
             while self._inbox:
                 self._inbox.popleft()()
             self.copy.step()
-        except StorageError as error:
+        except (StorageError, AccessDenied) as error:
             self.copy.stop(error)
             for ended in self.on_end:
                 ended()

@@ -11,6 +11,8 @@ Rules:
    really lacks changes that it needs.
 5. It pins keys, as a registration does. A pinned key is copied from the next read through the node on.
 6. Whenever it has applied the same log entry as its node, both agree on the deadlines and on the state of its locks.
+7. One process does all this with a token that may write everything. Another only keeps a copy, with a token that is
+   given more and more prefixes.
 """
 
 from __future__ import annotations
@@ -45,6 +47,9 @@ from tests.simulator.scenarios import until
 
 COPIES: dict[str, tuple[str, ...] | None] = {"full": None, "partial": ("a", "ttl"), "none": ()}
 """The prefixes of each kind of process. The keys of the coordinators begin with "ttl"."""
+
+WIDENING = [("ttl",), ("ttl", "b"), ("t", "b"), ("",)]
+"""What the token of the `Reader` may read, in turn."""
 
 
 def _by_key(rows: Iterable[Item]) -> dict[Hashable, Item]:
@@ -272,6 +277,19 @@ class User:
             until(cluster, condition, f"{name} {what}", HEALING)
 
 
+class Reader(User):
+    """Only checks the copy of a process whose token may not write (rule 7)."""
+
+    def __init__(self, process: ConnectedProcess, workload: Workload, history: History) -> None:
+        super().__init__(process, workload, history)
+        self.stop()
+
+    @override
+    def _check_keys(self) -> None:
+        copy = self._copy
+        self._compare("the copy", copy.machine.items, copy.revision, copy.access.may_read)
+
+
 class ConnectedPrograms:
     """The connected processes of a random run, and the faults that only they have. Create this before the cluster
     starts."""
@@ -290,14 +308,35 @@ class ConnectedPrograms:
         workload = replace(workload, pause=workload.pause / 5)  # there are few clients, and they often have no node
         for number, kind in enumerate([*COPIES, self._rng.choice(("partial", "none"))]):
             rate = self._rng.uniform(0.96, 1.04)
-            process = ConnectedProcess(self._listeners, f"{kind}{number}", [self.NAME], rate=rate, copy=COPIES[kind])
+            how = {"rate": rate, "copy": COPIES[kind], "token_id": "all" if number == len(COPIES) else None}
+            process = ConnectedProcess(self._listeners, f"{kind}{number}", [self.NAME], **how)
             self._users.append(user := User(process, workload, history))
             process.on_end.append(partial(self._has_stopped, process))
             if self._rng.random() < 0.3:
                 process.on_start.append(partial(user.keep_watching, Interest()))
             if not workload.spanning:
                 self._coordinators.append(Coordinator(process, cluster.checker.coordination))
+        reader = ConnectedProcess(self._listeners, "reader", [self.NAME], copy=("",), token_id="some")
+        reader.on_end.append(partial(self._has_stopped, reader))
+        self._users.append(Reader(reader, workload, history))
+        self._manage_tokens([
+            cmd.CreateToken("all", "all", b"", (), ("",), None),
+            cmd.CreateToken("some", "some", b"", WIDENING[0], (), None),
+            *(cmd.UpdateToken("some", prefixes, None, False, None) for prefixes in WIDENING[1:]),
+        ])  # fmt: skip
         self._inject()
+
+    def _manage_tokens(self, operations: list[cmd.Operation]) -> None:
+        """Apply these operations in order, with pauses before the updates (rule 7)."""
+
+        def answered() -> None:
+            if rest := operations[write.error is None :]:
+                pause = self._rng.uniform(0.1, 12.0) if isinstance(rest[0], cmd.UpdateToken) else 0.01
+                self._cluster.loop.after(pause, partial(self._manage_tokens, rest))
+
+        if not self._stopped or isinstance(operations[0], cmd.CreateToken):
+            write = Write(operations[0], 100, answered)
+            self._users[0].process.copy.proposals.submit(write)
 
     def _add(self, machine: Machine) -> None:
         self._listeners.add(machine)

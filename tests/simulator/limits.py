@@ -11,7 +11,7 @@ from typing import Any
 from replidict.copy import proposals
 from replidict.machine import coordination, outcomes
 from replidict.raft import engine, install_snapshot, replication
-from replidict.server import copy_feed, effect_feed
+from replidict.server.feeds import chunks, copy_feed
 from replidict.storage import large_values, log, scrubber, state_table
 
 CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
@@ -36,8 +36,8 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (coordination, "PIECE", (1, 2, 1_000)),
     (proposals, "WINDOW", (1, 2, 4)),
     (proposals, "RETRY_AFTER", (2, 10)),
-    (effect_feed, "CHUNK_BYTES", (1, 1_000, 256 << 10)),
-    (effect_feed, "SEARCH_AT_ONCE", (2, 4_000)),
+    (chunks, "CHUNK_BYTES", (1, 1_000, 256 << 10)),
+    (chunks, "SEARCH_AT_ONCE", (2, 4_000)),
     (copy_feed, "STEP_BYTES", (1, 512 << 10)),
 ]
 

@@ -10,7 +10,7 @@ from replidict.copy.watch_history import Interest
 from replidict.errors import OutcomeUnknown
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes
-from replidict.server.copy_feed import CopyFeed
+from replidict.server.feeds.copy_feed import CopyFeed
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import connected, hold_lock, wait

@@ -180,6 +180,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
         "backup": ("file",), "break_lock": ("name",), "compare_and_set": ("k", 1, 2), "semaphore": ("name", 1),
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],), "create_token": ("name",), "tokens": (),
+        "update_token": ("name",),
         "revoke_token": ("name",),
         "revert": (Archive(tmp_path).at(),),
     }  # fmt: skip

@@ -36,7 +36,7 @@ class Touch(NamedTuple):
 
 
 class Access(msgspec.Struct, frozen=True, array_like=True):
-    """The name of a token, and the prefixes that it was created with."""
+    """The name of a token, and the prefixes that it may use."""
 
     name: str
     read: tuple[str, ...]
@@ -78,6 +78,20 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         """Return the beginning of a message about a prefix of which nothing is `visible`."""
         which = f" that begin with {brief(prefix)}" if prefix else ""
         return f"the token {self.name!r} may not read any keys{which}"
+
+    def covers(self, other: Access) -> bool:
+        """Whether this token may do all that the other may."""
+        return all(map(self.may_read, other.read)) and all(prefix.startswith(self.write) for prefix in other.write)
+
+    def narrowed(self) -> AccessDenied:
+        """Return the error for a program that was connected when its token lost a right."""
+        return AccessDenied(f"the token {self.name!r} has lost some of its rights: connect again to use the others")
+
+    def refusal(self, current: Access | None) -> AccessDenied | None:
+        """Return why a request that began with these rights must end, given the token's current ones, or None."""
+        if current is None:
+            return self.ended()
+        return None if current == self or current.covers(self) else self.narrowed()
 
     def ended(self) -> AccessDenied:
         """Return the error for a token that is no longer valid."""
@@ -129,6 +143,19 @@ def redacted(message: str) -> str:
 def lock_of(key: Hashable) -> str:
     """Return the name of the lock that `transact` takes for a key. Long keys are cut, so two may share a lock."""
     return f"{TRANSACT_LOCK} {key[:LOCK_KEY_MAX]!r}" if isinstance(key, str) else f"{TRANSACT_LOCK} {brief(key)}"
+
+
+def lock_of_prefix(prefix: str) -> str:
+    """Return the name of the lock that `transact` takes for all keys with a prefix."""
+    return lock_of(prefix + "*")
+
+
+is_prefix_lock = re.compile(re.escape(TRANSACT_LOCK) + r""" (['"]).+\*\1""").fullmatch
+
+
+def prefix_of_lock(name: str) -> str:
+    """Reverse `lock_of_prefix`."""
+    return (_key_of_lock(name) or "").removesuffix("*")
 
 
 _QUOTED = re.compile(re.escape(TRANSACT_LOCK) + r""" (['"])(.*)\1""", re.DOTALL)

@@ -31,6 +31,8 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True):
     access: Access
     deadline: int | None
     """When the token expires, on the cluster's clock, or None."""
+    generation: int = 0
+    """How often the token has lost a right. A row omits 0, as release 0.5.0 does."""
 
 
 class TokenTable:
@@ -47,7 +49,7 @@ class TokenTable:
         self.news: deque[str] = deque(maxlen=1000)
         """What has happened to tokens, for the node's log. This is not part of the replicated state."""
         self.version = object()
-        """Replaced whenever a token is removed."""
+        """Replaced whenever a token is changed or removed."""
         self._clock, self._dirty = clock, dirty
         self._numbers: dict[str, int] = {}  # `Deadlines` needs a number for each token that expires
         self._next_number = count().__next__
@@ -56,14 +58,26 @@ class TokenTable:
         """Apply `CreateToken`."""
         if op.name in self.by_name or op.id in self.by_id:
             return False
-        deadline = None if op.ttl_ms is None else min(self._clock.now + op.ttl_ms, LATEST)
-        self._add(TokenRecord(op.id, op.verifier, Access(op.name, op.read, op.write), deadline))
+        self._add(TokenRecord(op.id, op.verifier, Access(op.name, op.read, op.write), self._deadline(op.ttl_ms)))
         self._dirty.add(f"{TOKEN_ROW}:{op.id}")
         self.news.append(f"the token {op.name!r} was created, to read {list(op.read)} and write {list(op.write)}")
         return True
 
+    def update(self, token: TokenRecord, op: cmd.UpdateToken) -> bool:
+        """Apply `UpdateToken` to a token. Returns whether it has lost a right."""
+        old = token.access
+        new = Access(old.name, old.read if op.read is None else op.read, old.write if op.write is None else op.write)
+        is_narrowed = not new.covers(old)
+        deadline = self._deadline(op.ttl_ms) if op.sets_ttl else token.deadline
+        self._retire(token, f"was updated, to read {list(new.read)} and write {list(new.write)}")
+        self._add(TokenRecord(token.id, token.verifier, new, deadline, token.generation + is_narrowed))
+        return is_narrowed
+
+    def _deadline(self, ttl_ms: int | None) -> int | None:
+        return None if ttl_ms is None else min(self._clock.now + ttl_ms, LATEST)
+
     def _add(self, token: TokenRecord) -> None:
-        self.sessions[token.id] = {}
+        self.sessions.setdefault(token.id, {})
         self.by_id[token.id] = self.by_name[token.access.name] = token
         if token.deadline is not None:
             number = self._numbers[token.id] = self._next_number()
@@ -72,6 +86,10 @@ class TokenTable:
     def remove(self, token: TokenRecord, why: str) -> None:
         """Remove a token that has no sessions left. `why` is for the log."""
         del self.by_id[token.id], self.by_name[token.access.name], self.sessions[token.id]
+        self._retire(token, why)
+
+    def _retire(self, token: TokenRecord, why: str) -> None:
+        """Clean up after a record that is removed or replaced."""
         if token.deadline is not None:
             self._clock.tokens.set(self._numbers.pop(token.id), None)
         self._dirty.add(f"{TOKEN_ROW}:{token.id}")
@@ -97,6 +115,8 @@ class TokenTable:
     def row(self, kind: str, name: str) -> bytes | None:
         """Return a row, or None if there is no such token or session."""
         found = self.by_id.get(name) if kind == TOKEN_ROW else self.owners.get(int(name))
+        if isinstance(found, TokenRecord) and not found.generation:
+            return msgspec.msgpack.encode(msgspec.structs.astuple(found)[:-1])
         return None if found is None else msgspec.msgpack.encode(found)
 
     def load(self, tokens: Iterable[tuple[str, bytes]], sessions: Iterable[tuple[int, bytes]]) -> None:

@@ -22,7 +22,7 @@ ADD_NOTHING = frozenset({
     cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock,
     cmd.TakeJob, cmd.TakeLimitedJob, cmd.TakeJobAs, cmd.StartJob, cmd.GiveBackJob, cmd.EndAttempt, cmd.PassJob,
     cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.AdoptEntries, cmd.DestroyEntries,
-    cmd.CreateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession,
+    cmd.CreateToken, cmd.UpdateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession,
 })  # fmt: skip
 """The operations that add no keys, values or ttls, so that a full dict never refuses them."""
 

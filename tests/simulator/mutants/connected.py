@@ -9,7 +9,7 @@ from replidict.protocol import copy_messages as msg
 from replidict.remote import network_link
 from replidict.remote.link import NodeLink
 from replidict.remote.node_health import NodeHealth
-from replidict.server.copy_feed import CopyFeed
+from replidict.server.feeds.copy_feed import CopyFeed
 from tests.simulator import connected_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

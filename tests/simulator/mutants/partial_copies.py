@@ -7,10 +7,11 @@ from msgspec.structs import replace
 from replidict.copy import effects as fx
 from replidict.copy.effects import Watching
 from replidict.copy.locks import LockRequests, standing_in
-from replidict.remote.partial_copy import PartialCopy
-from replidict.server import effect_feed
-from replidict.server.copy_feed import CopyFeed
-from replidict.server.effect_feed import EffectFeed
+from replidict.node.deadline_history import DeadlineHistory
+from replidict.remote.partial_copy import PartialCopy, _outcome_of
+from replidict.server.feeds import effect_feed, pending_queries
+from replidict.server.feeds.copy_feed import CopyFeed
+from replidict.server.feeds.effect_feed import EffectFeed
 from tests.simulator import partial_copy_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -20,7 +21,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 @mutant("remote_reads 1", 40, connected=True)
 def queries_wait_for_the_read_index() -> Replacements:
     """A node answers a linearizable query from its own copy, however old that is."""
-    yield effect_feed, "is_current", lambda node: True
+    yield pending_queries, "is_current", lambda node: True
 
 
 # -- writes -----------------------------------------------------------------------------------------------------------
@@ -43,8 +44,9 @@ def doubt_writes_before_their_outcomes() -> Replacements:
     """A process learns from its first update that its session was dropped, and sends an applied write again."""
 
     def apply_update(self, update, progress):
-        outcomes = [each for each in update if isinstance(each, fx.BatchOutcome)]
-        original(self, outcomes, replace(progress, is_whole=False))
+        for each in update:
+            if isinstance(each, fx.BatchOutcome):
+                self.proposals.on_outcome(_outcome_of(each))
         original(self, update, progress)
 
     original = PartialCopy._apply_update
@@ -127,8 +129,8 @@ def keys_before_answers() -> Replacements:
 def updates_have_all_copied_changes() -> Replacements:
     """An update leaves out the removal of a copied key, which the process still shows after seeing later changes."""
 
-    def changes_of_copy(self, pieces):
-        return (each for each in original(self, pieces) if not isinstance(each, fx.Removed))
+    def changes_of_copy(self, *arguments):
+        return (each for each in original(self, *arguments) if not isinstance(each, fx.Removed))
 
     original = EffectFeed._changes_of_copy
     yield EffectFeed, "_changes_of_copy", changes_of_copy
@@ -143,7 +145,7 @@ def no_updates_from_a_node_that_is_behind() -> Replacements:
         original(self, update, progress)
 
     def can_feed(self, process):
-        return self._node.is_readable if process.effects is not None else original_can_feed(self, process)
+        return self._node.is_readable if isinstance(process.feed, EffectFeed) else original_can_feed(self, process)
 
     original, original_can_feed = PartialCopy._apply_update, CopyFeed._can_feed
     yield PartialCopy, "_apply_update", apply_update
@@ -164,3 +166,18 @@ def pins_are_repeated_after_reconnecting() -> Replacements:
     """After a failover, a registration no longer sees its key."""
     original = PartialCopy.subscription
     yield PartialCopy, "subscription", lambda self: replace(original(self), pins=[])
+
+
+# -- resuming ---------------------------------------------------------------------------------------------------------
+
+
+@mutant("effect_feed 6", 40, connected=True)
+def resumed_copies_get_new_deadlines() -> Replacements:
+    """A key keeps its old deadline if `expire` was called while its process had no node."""
+    yield DeadlineHistory, "since", lambda self, index: []
+
+
+@mutant("effect_feed 6", 40, connected=True)
+def resumed_copies_follow_their_leases() -> Replacements:
+    """After reconnecting, a process no longer knows when the leases of its copied keys end."""
+    yield effect_feed, "_leased_keys", lambda machine: []

@@ -31,7 +31,7 @@ from replidict.copy.queries import Find, Query, pack_text, unpack_text
 from replidict.errors import AccessDenied, EncodingError, ReadTimeout
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, lease_of, result_bytes
-from replidict.machine.access.rights import Touch
+from replidict.machine.access.rights import Access, Touch
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.touches import LONG_KEY, is_slow_key, key_touch
 from replidict.machine.access.work import BATCH_WORK, count_keys, work_of
@@ -42,7 +42,9 @@ from replidict.operations.token_answers import answer_for, check_query
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import paced
-from replidict.server.effect_feed import EFFECT_BYTES, EffectFeed, EffectFeeds, Stream
+from replidict.server.feeds.chunks import EFFECT_BYTES, Stream
+from replidict.server.feeds.effect_feed import EffectFeed, EffectFeeds
+from replidict.server.feeds.pending_queries import PendingQueries
 from replidict.server.token_holders import IDS_MAX, QUERY_PARTS, is_value
 from replidict.transport.framing import FrameConnection, WireError
 
@@ -78,8 +80,50 @@ class Allowance:
         """The connections that may still be full, each with the time at which it became so (rule 5)."""
 
 
+class TokenQueries(PendingQueries):
+    """The queries of one process with a token."""
+
+    access: Access
+    allowance: Allowance
+
+    @override
+    def ask(self, message: msg.AskQuery) -> None:
+        if has_more_parts(message.query, QUERY_PARTS):
+            self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
+        else:
+            super().ask(message)
+
+    @override
+    def _visible(self, prefix: str | None) -> Sequence[str] | None:
+        return None if prefix is None and self.access.reads_all else self.access.visible(prefix or "")
+
+    @override
+    def _check(self, query: Query) -> None:
+        super()._check(query)
+        try:
+            check_query(self.access, query)
+        except AccessDenied as error:
+            self._node.log_refusal(self.access.name, str(error))
+            raise
+
+    @override
+    def _answer_to(self, query: Query) -> fx.Answer:
+        if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
+            return answer_for(self.access, self._node, query)
+        allowance, began = self.allowance, self._node.engine.clock()
+        if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
+            raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
+        spent = thread_time()
+        try:
+            return answer_for(self.access, self._node, query)
+        finally:
+            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + (thread_time() - spent) / SEARCH_SHARE
+
+
 class TokenFeed(EffectFeed):
     """The effects for one process with a token."""
+
+    _queries: TokenQueries
 
     def __init__(
         self,
@@ -94,9 +138,34 @@ class TokenFeed(EffectFeed):
         self._options = feeds.node.engine.state.options
         self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
         self._has_subscribed = False
+        self._wanted: tuple[str, ...] = ()  # the prefixes that the process would copy if it could read them
         self._new_ids = 0  # since the last update (rule 6)
         self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
         self._next_alias = count(-1, -1).__next__
+        self._queries.allowance = allowance
+        self._grant_rights()
+
+    @override
+    def _new_queries(self) -> TokenQueries:
+        return TokenQueries(self._node, self._feeds.workers, self._gatherings, self._wake)
+
+    # -- rights -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the first update has been made."""
+        return self._index >= 0
+
+    def widen(self, token: TokenRecord) -> None:
+        """Use a later version of the token, which has lost no right, from the next update on."""
+        self._token = token
+        self._notify()
+
+    def _grant_rights(self) -> None:
+        """Tell the process what it may do, and copy what it may now read."""
+        access = self._access = self._queries.access = self._token.access
+        self._connection.send(msg.encode(msg.Granted(access.name, access.read, access.write, self._token.generation)))
+        self._copy(access.visible(*self._wanted))
 
     # -- the allowance ------------------------------------------------------------------------------------------------
 
@@ -174,8 +243,13 @@ class TokenFeed(EffectFeed):
         sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
         if max(chain(sizes.values(), map(len, wanted.prefixes)), default=0) > self._options.max_key_bytes:
             raise ValueError("a key or prefix is too long")
-        prefixes = () if self._has_subscribed else self._access.visible(*map(unpack_text, wanted.prefixes))
-        self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in prefixes))
+        prefixes: tuple[str, ...] = ()
+        if not self._has_subscribed:
+            self._wanted = (*map(unpack_text, wanted.prefixes),)
+            prefixes = self._access.visible(*self._wanted)
+            self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._wanted, *prefixes}))
+        if wanted.resume is not None:
+            self._ask_for("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(wanted.resume.prefixes)))
         charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
         self._ask_for("subscribing", sum(charges.values()))
         self._refund("subscribing")
@@ -195,10 +269,7 @@ class TokenFeed(EffectFeed):
         if message.number in self._charges:
             raise ValueError("the number of a query is already in use")
         self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
-        if has_more_parts(message.query, QUERY_PARTS):
-            self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
-        else:
-            super().ask(message)
+        super().ask(message)
 
     @override
     def cancel(self, numbers: Iterable[int]) -> None:
@@ -282,7 +353,9 @@ class TokenFeed(EffectFeed):
 
     @override
     def _begin_update(self) -> Stream:
-        answered, self._new_ids = [*self._quick, *self._ready()], 0
+        answered, self._new_ids = self._queries.due(), 0
+        if self._access != self._token.access:
+            self._grant_rights()
         update = super()._begin_update()
         self._charge("sending", sum(map(self._refund, ["next", *answered])))
         self._refund("followed")
@@ -296,10 +369,6 @@ class TokenFeed(EffectFeed):
     @override
     def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
         return lambda key: wanted(key) and self._access.may_read(key)
-
-    @override
-    def _visible(self, prefix: str | None) -> Sequence[str] | None:
-        return None if prefix is None and self._access.reads_all else self._access.visible(prefix or "")
 
     def _owns(self, lease: int | None) -> bool:
         return lease is not None and self._machine.coordination.leases.owner(lease) == self._token.id
@@ -328,28 +397,6 @@ class TokenFeed(EffectFeed):
         progress = super()._progress(is_whole)
         locks = [name for name in progress.transact_locks if self._access.allows(Touch("lock", name))]
         return replace(progress, transact_locks=locks)
-
-    @override
-    def _check(self, query: Query) -> None:
-        super()._check(query)
-        try:
-            check_query(self._access, query)
-        except AccessDenied as error:
-            self._node.log_refusal(self._access.name, str(error))
-            raise
-
-    @override
-    def _answer_to(self, query: Query) -> fx.Answer:
-        if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
-            return answer_for(self._access, self._node, query)
-        allowance, began = self._allowance, self._node.engine.clock()
-        if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
-            raise ReadTimeout(f"the transactions of the token {self._access.name!r} keep this node too busy: try again")
-        spent = thread_time()
-        try:
-            return answer_for(self._access, self._node, query)
-        finally:
-            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + (thread_time() - spent) / SEARCH_SHARE
 
 
 def check_encoded(operation: cmd.Operation, options: Options) -> None:

@@ -12,64 +12,43 @@ Rules:
 4. Each step does a limited amount of work. The pages of a scan never delay an update.
 5. A process gets the outcomes of the batches that it has sent on this connection, and no others. It resends a batch
    after reconnecting, and the copy returns the results of the original.
-6. A partial copy knows nothing of keys that are hidden before they expire. So an answer that may lack such keys waits
-   until they are removed, unless there is no leader to do that.
+6. A process that reconnects gets only what has changed since its last update, if the node's history of changes and of
+   deadlines reaches back that far. It is also told again which of its keys have a lease.
 7. A process's revision may be as old as its last ping. If the history has dropped changes since then, a watch "from now
    on" begins after them, unless the process may have read the older values from its copy after it opened the watch.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import TypeVar
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from replidict.copy import effects as fx
-from replidict.copy.calls import is_current
 from replidict.copy.locks import standing_in
-from replidict.copy.queries import Pairs, Query, check_texts, decode_query, unpack_text
-from replidict.copy.reads import Read
+from replidict.copy.queries import pack_text, unpack_text
 from replidict.copy.watch_history import Interest, Tap
-from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
-from replidict.machine.access.guard import result_bytes
-from replidict.machine.access.rights import LOCK_KEY_MAX, TRANSACT_LOCK
+from replidict.machine.access.rights import LOCK_KEY_MAX, TRANSACT_LOCK, outermost
 from replidict.machine.equality import canonical_key
-from replidict.machine.key_range import KeyRange, range_after
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
 from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import SETTINGS, StateMachine
 from replidict.node.raft_node import RaftNode
-from replidict.operations.answers import answer_to, is_quick, row_of
 from replidict.protocol import copy_messages as msg
-from replidict.protocol.failures import pack
-from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import paced
 from replidict.runtime.threads import Workers
-from replidict.server.request_handler import NO_THREAD, in_parts
+from replidict.server.feeds import chunks
+from replidict.server.feeds.chunks import Gathering, Stream, effect_bytes, gather, search_changes
+from replidict.server.feeds.feed import Feed
+from replidict.server.feeds.pending_queries import PENDING_MAX, PendingQueries
 from replidict.transport.framing import FrameConnection, WireError
-
-logger = Logger(__name__)
-
-CHUNK_BYTES = 256 * 1024
-"""The size of a message, and the unit in which work is counted (rule 4)."""
-
-EFFECT_BYTES = 256
-"""What each effect counts as, besides its key and values."""
-
-SEARCH_AT_ONCE = 4000
-"""How many keys or changes are searched in one go."""
-
-RANGES_AT_ONCE = 50
-"""How many ranges are looked up in one go. For more, the dict is searched in steps."""
-
-PENDING_MAX = 10_000
-"""A process is disconnected if it has this many queries or batches whose answers it has not been sent."""
 
 TRANSACT_LOCKS_MAX = 64
 """How many locks of transactions an update lists. One that doesn't hear of its lock only queues a bit later."""
@@ -77,69 +56,10 @@ TRANSACT_LOCKS_MAX = 64
 RETIMED_MAX = 10_000
 """If a process has not been told of this many new deadlines, it gets all its keys again instead."""
 
+LEASED_MAX = 100_000
+"""If the dict has this many keys with a lease, a process that reconnects gets all its keys again."""
+
 Named = TypeVar("Named")
-
-Stream = Iterator[fx.Effect | None]
-"""Effects that are made as they are sent. None ends a chunk, because there is more to search."""
-
-
-class Gathering:
-    """Collects the items in some ranges, or all items, as they are now. In a large dict, that takes several steps."""
-
-    def __init__(self, machine: StateMachine, ranges: Sequence[KeyRange] | None) -> None:
-        # The garbage collector would search one long list again and again, and freeing it would be a long step.
-        self._parts: deque[tuple[Item, ...]] = deque()
-        self._edges = None if ranges is None else _edges_of(ranges)
-        self._rest: Iterator[tuple[Hashable, Item]] | None = None
-        if ranges is not None and (few := _few_in(machine, ranges)) is not None:
-            self._parts.append(few)
-        else:
-            self._rest = iter(machine.pairs())
-
-    @property
-    def is_done(self) -> bool:
-        """Whether all items are collected."""
-        return self._rest is None
-
-    def advance(self) -> None:
-        """Search some more keys."""
-        part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
-        if len(part) < SEARCH_AT_ONCE:
-            self._rest = None
-        if (edges := self._edges) is None:
-            found = [item for _, item in part]
-        else:
-            found = [item for key, item in part if type(key) is str and bisect_right(edges, key) % 2]
-        self._parts.append(tuple(found))
-
-    def wait(self) -> Iterator[None]:
-        """Yield None until all items are collected."""
-        while not self.is_done:
-            yield None
-
-    def take(self) -> Iterator[Item]:
-        """Yield the collected items, and forget them."""
-        while self._parts:
-            yield from self._parts.popleft()
-
-
-def _edges_of(ranges: Sequence[KeyRange]) -> list[str]:
-    """Return where ranges that don't overlap begin and end, sorted. A key in a range follows an odd number of edges."""
-    bounds = [(first, behind) for first, behind in map(KeyRange.bounds, ranges) if behind is None or first < behind]
-    return sorted(edge for pair in bounds for edge in pair if edge is not None)
-
-
-def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
-    """Return the items in these ranges, or None if they can't be found in one step."""
-    if len(ranges) > RANGES_AT_ONCE:
-        return None
-    found: list[Item] = []
-    for each in ranges:
-        items = machine.key_runs.within(each, 5 * SEARCH_AT_ONCE - len(found), machine.next_position)
-        if items is None:
-            return None
-        found += items
-    return tuple(found)
 
 
 class EffectFeeds:
@@ -165,9 +85,8 @@ class EffectFeeds:
             self._find_transact_locks()
         self.feeds[feed] = None
 
-    def close(self, feed: EffectFeed) -> None:
+    def remove(self, feed: EffectFeed) -> None:
         """Forget the feed of a process that has gone."""
-        feed.end()
         del self.feeds[feed]
         if not self.feeds:
             self.node.observers = tuple(each for each in self.node.observers if each is not self)
@@ -196,7 +115,7 @@ class EffectFeeds:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
         for key in changes.retimed:
-            copying = (feeds for prefix, feeds in self.of_prefix.items() if _is_under(key, (prefix,)))
+            copying = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
             for feed in chain(self.of_pin.get(key, ()), *copying):
                 feed.on_retimed(key)
 
@@ -213,7 +132,7 @@ class EffectFeeds:
         self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
 
 
-class EffectFeed:
+class EffectFeed(Feed):
     """The effects for one process."""
 
     def __init__(self, feeds: EffectFeeds, connection: FrameConnection, wake: Callable[[], None]) -> None:
@@ -230,26 +149,22 @@ class EffectFeed:
         self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
         # What the next update must have.
         self._has_news = self._needs_whole = True
+        self._resume: msg.Resume | None = None
+        self._new_prefixes: list[str] = []
         self._owed_index = 0
         self._changed_watches: dict[int, bool] = {}  # True for those that are not confirmed yet
         self._changed_leases: set[int] = set()
         self._changed_requests: dict[int, None] = {}
         self._changed_keys: dict[Hashable, None] = {}  # copied keys that have changed without an event
         self._outcomes: list[fx.Effect] = []
-        self._quick: dict[int, Query] = {}
-        self._answers: dict[int, tuple[int, fx.Answer]] = {}  # each with the index from which on it may be sent
-        # Queries that are not ready for an update.
-        self._reads: dict[int, Read] = {}
-        self._scans: dict[int, Query] = {}
-        self._scanning: int | None = None
-        self._is_working = False
         # What is being sent.
         self._update: Stream | None = None
-        self._pages: Stream | None = None
         self._gatherings: deque[Gathering] = deque()
         self._index = -1
         self._copy_changed_at = 0  # the revision of the last update that had changes for the copy
         self._settings: list[bytes | None] = []
+        self._queries = self._new_queries()
+        feeds.add(self)
 
     # -- messages from the process ------------------------------------------------------------------------------------
 
@@ -257,13 +172,9 @@ class EffectFeed:
         """Add to what the process is told."""
         history, feeds = self._node.history, self._feeds
         history.follow()
-        added = {*map(unpack_text, wanted.prefixes)} - {*self._prefixes}
-        self._prefixes += (*added,)
-        for prefix in added:
-            self._taps[prefix] = Tap(
-                history, Interest(prefix=prefix or None), self._notify, history.newest, is_watch=False
-            )
-            _add(feeds.of_prefix, prefix, self)
+        self._copy(map(unpack_text, wanted.prefixes))
+        if self._index < 0 and wanted.resume is not None:
+            self._resume = wanted.resume
         self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
         for number, encoded in wanted.pins:
             key = self._pins[number] = canonical_key(encoded)
@@ -278,6 +189,16 @@ class EffectFeed:
             self._changed_watches[each.number] = True
         self._follow(wanted.leases, dict(wanted.requests))
 
+    def _copy(self, prefixes: Iterable[str]) -> None:
+        """Add to the prefixes that the process copies. The next update has their keys."""
+        history, added = self._node.history, sorted({*prefixes} - {*self._prefixes})
+        self._prefixes += (*added,)
+        self._new_prefixes += added
+        for prefix in added:
+            interest = Interest(prefix=prefix or None)
+            self._taps[prefix] = Tap(history, interest, self._notify, history.newest, is_watch=False)
+            _add(self._feeds.of_prefix, prefix, self)
+
     def _start_of(self, watch: msg.Watched) -> int:
         """Return the revision after which a watch begins (rule 7)."""
         history = self._node.history
@@ -288,6 +209,7 @@ class EffectFeed:
             return max(watch.after, history.oldest)
         return watch.after
 
+    @override
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
         """Wait for the outcome of a command that the process has sent (rule 5). Returns what is to be sent to the
         leader, if anything."""
@@ -301,30 +223,7 @@ class EffectFeed:
 
     def ask(self, message: msg.AskQuery) -> None:
         """Accept a query."""
-        number, query = message.number, decode_query(message.query)
-        if len(self._reads) + len(self._quick) + len(self._scans) + len(self._answers) >= PENDING_MAX:
-            raise WireError("protocol", "it sends queries without waiting for the answers")
-        if not message.linearizable:
-            self._queue(number, query)
-            return
-
-        def confirmed() -> None:
-            if self._reads.pop(number, None) is None:
-                return
-            if read.error is None:
-                self._queue(number, query)
-            else:
-                self._finish(fx.Answer(number, error=pack(read.error)))
-
-        read = self._reads[number] = Read(confirmed, applied=True)
-        try:
-            if is_current(self._node):
-                read.answer()
-            else:
-                self._node.reads.submit(read)
-                self._node.engine.needs_replication = True  # a full step is not needed
-        except ReplidictError as error:  # the node is read-only
-            read.answer(error)
+        self._queries.ask(message)
 
     def cancel(self, numbers: Iterable[int]) -> None:
         """End watches, pins and queries."""
@@ -334,20 +233,19 @@ class EffectFeed:
                 tap.close()
             if number in self._pins:
                 unpinned.add(self._pins.pop(number))
-            if (read := self._reads.pop(number, None)) is not None:
-                read.abandoned = True
-            for table in (self._changed_watches, self._quick, self._scans, self._answers):
-                table.pop(number, None)
-            if number == self._scanning:
-                self._scanning = self._pages = None
+            self._changed_watches.pop(number, None)
+            self._queries.cancel(number)
         for key in unpinned and unpinned.difference(self._pins.values()):
             _discard(self._feeds.of_pin, key, self)
 
+    @override
     def end(self) -> None:
         """Remove this feed from all indexes."""
         feeds = self._feeds
-        self.cancel([*self._watches, *self._pins, *self._reads, *self._scans])
-        self._scanning = self._pages = self._update = None
+        self.cancel([*self._watches, *self._pins])
+        self._queries.end()
+        feeds.remove(self)
+        self._update = None
         self._gatherings.clear()
         for prefix in self._prefixes:
             self._taps.pop(prefix).close()
@@ -362,8 +260,8 @@ class EffectFeed:
 
     # -- news ---------------------------------------------------------------------------------------------------------
 
+    @override
     def report_progress(self, index: int = 0) -> None:
-        """Tell the process how far the node has got, now and once more when it has applied the log up to `index`."""
         self._owed_index = max(self._owed_index, index, self._machine.applied_index)
         self._has_news = self._has_news or self._machine.applied_index > self._index
 
@@ -408,6 +306,10 @@ class EffectFeed:
         self._needs_whole = True
         self._notify()
 
+    @override
+    def replace_copy(self) -> None:
+        self._resume = None
+
     def _on_watch(self, number: int) -> None:
         if number in self._watches:
             self._changed_watches.setdefault(number, False)
@@ -425,61 +327,63 @@ class EffectFeed:
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
+    @override
     def send(self) -> int:
         """Do the next piece of work, and return its size, as for `CHUNK_BYTES`."""
         work = 0
         if self._gatherings:  # also if the connection is full (rule 3)
             self._gatherings[0].advance()
-            work += CHUNK_BYTES
+            work += chunks.CHUNK_BYTES
             if self._gatherings[0].is_done:
                 self._gatherings.popleft()
-        if self._can_scan:
-            self._begin_scan()
-        if self._pages is not None and self._has_room():
-            self._pages, size = self._send_chunk(self._pages)
+        if self._queries.can_scan:
+            self._queries.begin_scan()
+        if self._queries.pages is not None and self._has_room():
+            self._queries.pages, size = self._send_chunk(self._queries.pages)
             work += size
         if self._update is None and self._needs_update and self._has_room():
             self._update = self._begin_update()
         if self._update is not None and self._has_room():
             self._update, size = self._send_chunk(self._update)
             work += size
+        if self._has_work:
+            self._node.engine.needs_replication = True  # a full step is not needed
         return work
+
+    @property
+    @override
+    def is_idle(self) -> bool:
+        return not (self._has_work or self.waits_for_entries)
 
     @property
     def is_busy(self) -> bool:
         """Whether something is being sent or searched that takes more than one call of `send`."""
-        return self._update is not None or self._pages is not None or bool(self._gatherings)
+        return self._update is not None or self._queries.pages is not None or bool(self._gatherings)
 
     @property
-    def has_work(self) -> bool:
+    def _has_work(self) -> bool:
         """Whether `send` can do something now."""
-        sends = self._update is not None or self._pages is not None or self._needs_update
-        return bool(self._gatherings) or self._can_scan or (sends and self._has_room())
+        sends = self._update is not None or self._queries.pages is not None or self._needs_update
+        return bool(self._gatherings) or self._queries.can_scan or (sends and self._has_room())
 
     @property
     def waits_for_entries(self) -> bool:
         """Whether `send` may have work when more entries are applied, although `wake` is not called."""
-        return self._owed_index > self._index or bool(self._answers)
+        return self._owed_index > self._index or bool(self._queries.answers)
 
     @property
     def _needs_update(self) -> bool:
-        return self._has_news or self._machine.applied_index >= self._owed_index > self._index or bool(self._ready())
-
-    def _ready(self) -> list[int]:
-        """Return the numbers of the answers that may be sent (rule 6)."""
-        if not self._answers:
-            return []
-        applied, waits = self._machine.applied_index, self._node.engine.state.leader is not None
-        return [number for number, (index, _) in self._answers.items() if index <= applied or not waits]
+        is_owed = self._machine.applied_index >= self._owed_index > self._index
+        return self._has_news or is_owed or bool(self._queries.due())
 
     def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
         """Send the next effects of a stream. Returns the stream, or None if it has ended, and the amount of work."""
         chunk, size, rest = list[fx.Effect](), 0, None
         for effect in stream:
-            size += CHUNK_BYTES if effect is None else _size_of(effect)
+            size += chunks.CHUNK_BYTES if effect is None else effect_bytes(effect)
             if effect is not None:
                 chunk.append(effect)
-            if size >= CHUNK_BYTES:
+            if size >= chunks.CHUNK_BYTES:
                 rest = stream
                 break
         if chunk:
@@ -494,20 +398,17 @@ class EffectFeed:
         if history.waiters.opened:
             history.follow()
             history.wake()
-        pieces = self._pieces_of(self._taps.values())
-        is_whole, self._needs_whole = self._needs_whole or pieces is None, False
-        if is_whole or pieces:
-            self._copy_changed_at = machine.revision
-        streams = [self._whole_copy() if is_whole or pieces is None else self._changes_of_copy(pieces)]
+        if not self._has_news:  # the short path of a plain read
+            self._index = machine.applied_index
+            return iter([*self._queries.take_answers(), self._progress(is_whole=False)])
+        streams, is_whole = self._keys_of_update()
         keys, self._changed_keys = self._changed_keys, {}
         streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
         watches, self._changed_watches = self._changed_watches, {}
         streams += self._events(watches)
-        rest = [*self._lease_states(), *self._standings(), *self._outcomes]
-        rest += [self._answers.pop(number)[1] for number in self._ready()]
-        rest += [part for number, query in self._quick.items() for part in _split(self._answer(number, query))]
+        rest = [*self._lease_states(), *self._standings(), *self._outcomes, *self._queries.take_answers()]
         rest.append(self._progress(is_whole))
-        self._outcomes, self._quick, self._has_news, self._index = [], {}, False, machine.applied_index
+        self._outcomes, self._has_news, self._index = [], False, machine.applied_index
         return chain(*streams, rest)
 
     def _pieces_of(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
@@ -519,27 +420,54 @@ class EffectFeed:
             return None
         return [*map(history.piece, range(min(firsts, default=history.end), history.end))]
 
-    def _whole_copy(self) -> Stream:
-        self._changed_keys = dict.fromkeys(self._pins.values())
-        self._changed_leases |= self._leases
-        self._changed_requests |= dict.fromkeys(self._requests)
-        gathering = self._gather(None if "" in self._prefixes else [KeyRange(prefix) for prefix in self._prefixes])
-        return chain(gathering.wait(), self._rows(gathering.take()))
+    def _keys_of_update(self) -> tuple[list[Stream], bool]:
+        """Return what an update says about the copied keys, and whether that replaces the copy."""
+        pieces = self._pieces_of(self._taps.values())
+        if self._needs_whole or pieces != [] or self._new_prefixes:
+            self._copy_changed_at = self._machine.revision
+        if self._needs_whole or pieces is None:
+            self._needs_whole = False
+            self._new_prefixes = [*self._prefixes]
+            self._changed_keys = dict.fromkeys(self._pins.values())
+            self._changed_leases |= self._leases
+            self._changed_requests |= dict.fromkeys(self._requests)
+            changes = self._changes_while_away()
+        else:
+            changes = self._changes_of_copy(pieces)
+        streams = [] if changes is None else [changes]
+        if self._new_prefixes:
+            prefixes, self._new_prefixes = outermost(self._new_prefixes), []
+            gathering = gather(self._machine, None if "" in prefixes else [*map(KeyRange, prefixes)], self._gatherings)
+            streams += gathering.wait(), self._rows(gathering.take())
+        return streams, changes is None
 
-    def _gather(self, ranges: Sequence[KeyRange] | None) -> Gathering:
-        gathering = Gathering(self._machine, ranges)
-        gathering.advance()
-        if not gathering.is_done:
-            self._gatherings.append(gathering)
-        return gathering
+    def _changes_while_away(self) -> Stream | None:
+        """Return what a process needs to keep the copy with which it has come, or None if it can't (rule 6)."""
+        resume, self._resume = self._resume, None
+        history, machine = self._node.history, self._machine
+        if resume is None or not history.oldest <= resume.revision <= machine.revision:
+            return None
+        named = {*resume.prefixes}
+        kept = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in named)
+        retimed = self._node.deadline_history.since(resume.index)
+        if not 0 < len(kept) == len(named) or retimed is None or (leased := _leased_keys(machine)) is None:
+            return None
+        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in named]
+        items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept))
+        unwritten = [item for item in items if item is not None and item.revision <= resume.revision]
+        deadlines = (replace(each, value=b"") if isinstance(each, fx.Row) else each for each in self._rows(unwritten))
+        pieces = [*map(history.piece, range(history.find(resume.revision), history.end))]
+        return chain(self._changes_of_copy(pieces, resume.revision), deadlines)
 
-    def _changes_of_copy(self, pieces: list[Sequence[KeyChange]]) -> Stream:
+    def _changes_of_copy(self, pieces: list[Sequence[KeyChange]], after: int = 0) -> Stream:
         if not pieces:
             return
         prefixes, pins = self._prefixes, {*self._pins.values()}
-        for change in _search(pieces, lambda key: key in pins or _is_under(key, prefixes)):
+        for change in search_changes(pieces, lambda key: key in pins or fx.is_under(key, prefixes)):
             if change is None:
                 yield None
+            elif change.revision <= after:
+                continue
             elif change.value is None:
                 yield fx.Removed(change.key)
             else:
@@ -568,7 +496,9 @@ class EffectFeed:
         def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
             if numbers is None or watches[number]:
                 yield fx.Watching(number, oldest if numbers is None else None)
-            for each in _search((pieces[at - first] for at in numbers or ()), self._readable(tap.interest.covers)):
+            for each in search_changes(
+                (pieces[at - first] for at in numbers or ()), self._readable(tap.interest.covers)
+            ):
                 if each is None or each.revision > after:
                     yield _event(each, number)
 
@@ -628,6 +558,9 @@ class EffectFeed:
 
     # -- what differs for a process with a token (see `token_feed`) ---------------------------------------------------
 
+    def _new_queries(self) -> PendingQueries:
+        return PendingQueries(self._node, self._feeds.workers, self._gatherings, self._wake)
+
     def _has_room(self) -> bool:
         """Whether more may be queued for the process."""
         return not self._connection.full
@@ -636,10 +569,6 @@ class EffectFeed:
         """Limit a test of keys to those that the process may read."""
         return wanted
 
-    def _visible(self, prefix: str | None) -> Sequence[str] | None:
-        """Return the prefixes of what the process may read under this one. None stands for all keys."""
-        return None if prefix is None else [prefix]
-
     def _lease_of_row(self, lease: int) -> int:
         """Return the number under which the process knows the lease of a copied key."""
         return lease
@@ -647,108 +576,15 @@ class EffectFeed:
     def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
         return standing_in(self._machine, request, lock_name)
 
-    def _check(self, query: Query) -> None:
-        """Raise `ValueError` or a `ReplidictError` if a query is not to be answered."""
-        check_texts(query)
 
-    def _answer_to(self, query: Query) -> fx.Answer:
-        return answer_to(self._node, query)
-
-    # -- queries ------------------------------------------------------------------------------------------------------
-
-    def _queue(self, number: int, query: Query) -> None:
-        try:
-            self._check(query)
-        except (ValueError, ReplidictError) as error:
-            self._finish(self._failed(number, error))
-            return
-        if is_quick(self._machine, query):
-            self._quick[number] = query
-            self._notify()
-        else:
-            self._scans[number] = query
-            self._wake()
-
-    def _answer(self, number: int, query: Query) -> fx.Answer:
-        """Answer a query. Any thread may call this if the query is not quick."""
-        try:
-            return replace(self._answer_to(query), number=number)
-        except Exception as error:  # noqa: BLE001 -- a read must not stop the node
-            return self._failed(number, error)
-
-    def _failed(self, number: int, error: Exception) -> fx.Answer:
-        if not isinstance(error, ReplidictError | ValueError):
-            logger.exception("%s: could not answer the read of a process", self._node.engine.address)
-            error = ReplidictError("an internal error of the node: see its log")
-        return fx.Answer(number, error=pack(error))
-
-    @property
-    def _can_scan(self) -> bool:
-        return bool(self._scans) and self._scanning is None and not self._is_working and not self._gatherings
-
-    def _begin_scan(self) -> None:
-        machine, number = self._machine, next(iter(self._scans))
-        self._scanning, query = number, self._scans.pop(number)
-        if isinstance(query, Pairs) and query.limit is None:
-            after = None if query.after is None else unpack_text(query.after)
-            prefixes = self._visible(None if query.prefix is None else unpack_text(query.prefix))
-            ranges = None if prefixes is None else [range_after(prefix, after, query.reverse) for prefix in prefixes]
-            gathering = self._gather(ranges)
-            rows = (row_of(machine, item, query.values) for item in gathering.take())
-            self._pages = chain(gathering.wait(), self._paged(fx.Answer(number, machine.revision), rows, 0))
-        elif len(machine.items) <= SEARCH_AT_ONCE:
-            self._on_scanned(self._answer(number, query))
-        else:
-            self._is_working = self._feeds.workers.put((id(self), number), partial(self._work, number, query))
-            if not self._is_working:
-                self._on_scanned(fx.Answer(number, error=pack(ReplidictError(NO_THREAD))))
-
-    def _work(self, number: int, query: Query) -> None:
-        """Answer a query in a worker thread."""
-        answer = self._answer(number, query)
-        with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
-            self._node.call(partial(self._on_scanned, answer))
-
-    def _on_scanned(self, answer: fx.Answer) -> None:
-        self._is_working = False
-        if answer.number == self._scanning:
-            index = self._machine.applied_index + bool(self._machine.hidden)  # rule 6
-            self._pages = self._paged(replace(answer, rows=[]), answer.rows, index)
-        if self in self._feeds.feeds:
-            self._wake()
-
-    def _paged(self, answer: fx.Answer, rows: Iterable[fx.Row], index: int) -> Stream:
-        """Yield the rows of an answer. Then leave the answer to the next update."""
-        for part in in_parts(rows, _size_of, CHUNK_BYTES):
-            yield fx.Page(answer.number, part)
-        self._scanning = None
-        self._finish(answer, index)
-
-    def _finish(self, answer: fx.Answer, index: int = 0) -> None:
-        self._answers[answer.number] = index, answer
-        self._wake()
-
-
-def _is_under(key: Hashable, prefixes: tuple[str, ...]) -> bool:
-    """Whether a process that copies these prefixes has a key. With "", it also has the keys that are not str."""
-    return key.startswith(prefixes) if type(key) is str else "" in prefixes
-
-
-def _split(answer: fx.Answer) -> list[fx.Effect]:
-    """Move the rows of a large answer to pages, so that it is not encoded all at once."""
-    if len(answer.rows) < 2 or _size_of(answer) <= CHUNK_BYTES:
-        return [answer]
-    pages = [fx.Page(answer.number, part) for part in in_parts(answer.rows, _size_of, CHUNK_BYTES)]
-    return [*pages, replace(answer, rows=[])]
-
-
-def _search(pieces: Iterable[Sequence[KeyChange]], is_wanted: Callable[[Hashable], bool]) -> Iterator[KeyChange | None]:
-    """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
-    for count, change in enumerate(chain.from_iterable(pieces), 1):
-        if is_wanted(canonical_key(change.key)):
-            yield change
-        if not count % SEARCH_AT_ONCE:
-            yield None
+def _leased_keys(machine: StateMachine) -> list[Hashable] | None:
+    """Return all keys that have a lease, or None if there are too many to list in one step."""
+    leases, keys = machine.coordination.leases, list[Hashable]()
+    for lease in paced(leases.open):
+        keys += leases.keys_of(lease, LEASED_MAX)
+        if len(keys) >= LEASED_MAX:
+            return None
+    return keys
 
 
 def _event(change: KeyChange | None, watch: int) -> fx.WatchEvent | None:
@@ -758,24 +594,6 @@ def _event(change: KeyChange | None, watch: int) -> fx.WatchEvent | None:
         change.position, change.key, change.value, change.revision, change.previous, change.kind,
         change.previous_revision, watch,
     )  # fmt: skip
-
-
-def _size_of(effect: fx.Effect) -> int:
-    """Return the approximate size of an effect in a message, in bytes."""
-    size = EFFECT_BYTES
-    if isinstance(effect, fx.Row):
-        size += len(effect.key) + len(effect.value)
-    elif isinstance(effect, fx.Answer | fx.Page):
-        size += sum(map(_size_of, effect.rows))
-    elif isinstance(effect, fx.WatchEvent):
-        size += len(effect.key) + len(effect.value or b"") + len(effect.previous or b"")
-    elif isinstance(effect, fx.Removed):
-        size += len(effect.key)
-    elif isinstance(effect, fx.Standing) and effect.job is not None:
-        size += len(effect.job.item.value)
-    elif isinstance(effect, fx.BatchOutcome) and isinstance(effect.results, list):
-        size += sum([result_bytes([each]) for each in effect.results if type(each) is not int])
-    return size
 
 
 def _add(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:

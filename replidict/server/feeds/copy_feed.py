@@ -1,28 +1,23 @@
-"""Sends the log to processes that keep a copy of the dict, and accepts their commands. This module uses no sockets.
+"""Feeds the processes that keep a copy of the dict, and accepts their commands. This module uses no sockets.
 
 Rules:
 
 1. The node's thread serves all processes, and never blocks. Only requests that may block run in other threads.
-2. Entries are read from the log only when a process's connection can take more data, so nothing piles up in memory for
-   a slow process. If the log no longer has the next entry that a process needs, the process is sent the whole state
-   again. The entries that follow this state are then retained until the process has caught up. A suspended process
-   might never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
-3. Sending the state must not hold up writes. So one step copies the state for at most one process, and sends each
-   process at most one chunk of it.
+2. A process that copies all keys gets the log (see `log_feed`).
+3. A process that copies only some keys gets effects instead (see `effect_feed`). A step visits it only if something
+   concerns it, so that many idle processes don't slow down writes.
 4. Commands are checked, because every node must be able to apply what is in the log.
 5. A process may have its copy from a log that the cluster has since lost. So the node compares the id of the copy's
    last term with its own, as soon as it has applied that entry. Until then, the process can neither write nor read
    linearizably.
-6. A process that copies only some keys gets effects instead of the log (see `effect_feed`). A step visits it only if
-   something concerns it, so that many idle processes don't slow down writes.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -39,21 +34,19 @@ from replidict.protocol import copy_messages as msg
 from replidict.protocol.peer_messages import TransferTo
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import paced
-from replidict.runtime.threads import Workers
+from replidict.runtime.threads import NO_THREAD, Workers
 from replidict.security import member_of
-from replidict.server.effect_feed import EffectFeed, EffectFeeds
-from replidict.server.request_handler import NO_THREAD, in_parts
+from replidict.server.feeds.effect_feed import EffectFeed, EffectFeeds
+from replidict.server.feeds.feed import Feed
+from replidict.server.feeds.log_feed import LogFeed, LogFeeds
 from replidict.status import Status
-from replidict.storage.log import LOG_RETAIN_BYTES
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, THIS
 
 logger = Logger(__name__)
 
 THREADS = 4
-CHUNK_BYTES = 256 * 1024
-CATCH_UP = 4
-STEP_BYTES = 2 * CHUNK_BYTES
+STEP_BYTES = 512 * 1024
 """How much work one step does for the processes that get effects, as `EffectFeed.send` counts it."""
 STATUS_INTERVAL = 1.0
 
@@ -74,8 +67,8 @@ class Subscriber(ABC):
         self.release = THIS
         self.accepted = False
         """Whether the process was told that it may use this node."""
-        self.is_fed = False
-        """Whether the process is sent the log or effects."""
+        self.feed: Feed | None = None
+        """None until the process uses the dict, and after it has gone."""
         self.requests = self.unread_replies = 0
         self.oldest_state = 0
         """The process must not be sent a state from before this log index."""
@@ -84,23 +77,11 @@ class Subscriber(ABC):
         self.is_refused = False
         self.renewal: Write | None = None
         """The last renewal that the process has asked for."""
-        self.sent = 0
-        """The index of the last entry sent to the process."""
-        self.rows: Iterator[list[msg.Row]] | None = None
-        """While the whole state is being sent to the process: the remaining rows, in chunks. Otherwise None."""
-        self.applied = 0
-        """The index of the last entry that the process has applied, as it last reported."""
-        self.state_at: int | None = None
-        """The log index of the state that was last sent to the process, or None once the process has caught up with it.
-        `state_bytes` is the size of the rows sent."""
-        self.state_bytes = 0
         self.status: bytes | None = None
         """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
         self.watchers = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
-        self.effects: EffectFeed | None = None
-        """None if the process gets the log."""
         self.token: TokenRecord | None = None
         """The access token with which the process has connected, if any."""
 
@@ -121,17 +102,16 @@ class CopyFeed(ABC, Generic[Served]):
         self._node, self._cluster, self._kind = node, cluster, kind
         self._processes: dict[int, Served] = {}
         self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
-        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 6)
+        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 3)
         self._readers = Workers(f"replidict {node.engine.address} {kind} reads", THREADS)
         self._effects = EffectFeeds(node, self._readers)
-        self._may_copy_state = True
+        self._logs = LogFeeds(node, kind)
         self._status: bytes | None = None  # the last `NodeStatus` message
         self._route: object = None
         self._routes = 0
         self._reported: object = None
         self._expired = 0
         self._report_at = 0.0
-        self._entries: tuple[int, int, bytes] = 0, 0, b""  # the last `Entries` message: first index, last index, body
 
     @abstractmethod
     def step(self) -> None:
@@ -145,14 +125,17 @@ class CopyFeed(ABC, Generic[Served]):
         self._visit(process)
         self._request_full_step()
 
-    def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None) -> None:
+    def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None, *, has_copy: bool) -> None:
         """Begin to send the log or, if the process has asked for them, effects."""
-        process.is_fed = True
-        if subscribe is not None:
-            process.effects = self._new_effects(process)
-            self._effects.add(process.effects)
-            with _checked():
-                process.effects.subscribe(subscribe)
+        if subscribe is None:
+            copied = process.oldest_state if has_copy else -1
+            process.feed = LogFeed(self._logs, process.connection, process.release, copied)
+        else:
+            process.feed = self._new_effects(process)
+            try:
+                process.feed.subscribe(subscribe)
+            except _UNDECODABLE as error:
+                raise _invalid(error) from error
         self._on_activity(process)
 
     def _new_effects(self, process: Served) -> EffectFeed:
@@ -160,10 +143,9 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _end_feed(self, process: Served) -> None:
         """Forget a process that has disconnected."""
-        if process.effects is not None:
-            self._effects.close(process.effects)
-        process.rows = process.effects = None
-        process.is_fed = False
+        if process.feed is not None:
+            process.feed.end()
+        process.feed = None
         self._due.pop(id(process), None)
 
     def _request_full_step(self) -> None:
@@ -186,7 +168,7 @@ class CopyFeed(ABC, Generic[Served]):
             f"entry {applied} than this copy. {msg.ROLLED_BACK}"
         )
 
-    def _verify(self, process: Served) -> None:
+    def _verify(self, process: Served, feed: Feed) -> None:
         """Compare a process's last term with this node's, if the node has got that far (rule 5)."""
         machine = self._node.machine
         if (why := self._other_log(process.oldest_state, process.term_id)) is not None:
@@ -194,7 +176,7 @@ class CopyFeed(ABC, Generic[Served]):
             process.is_refused = True
         elif machine.applied_index >= process.oldest_state:
             if machine.term_ids.at(process.oldest_state) is None:
-                process.sent = -1  # too old to tell, so replace the copy
+                feed.replace_copy()  # too old to tell
             process.term_id = None
 
     def _handle(self, process: Served, message: msg.FromCopy | msg.Request) -> None:
@@ -204,7 +186,9 @@ class CopyFeed(ABC, Generic[Served]):
             case msg.Forward(command):
                 self._forward(process, command)
             case msg.Report(watchers, times, applied):
-                process.watchers, process.applied = watchers, applied
+                process.watchers = watchers
+                if process.feed is not None:
+                    process.feed.on_applied(applied)
                 self._node.statistics.add(times)
             case msg.AskQuery() | msg.Subscribe() | msg.Cancel():
                 self._handle_partial(process, message)
@@ -212,22 +196,24 @@ class CopyFeed(ABC, Generic[Served]):
                 self._begin_request(process, message)
 
     def _handle_partial(self, process: Served, message: msg.OfPartial) -> None:
-        if (effects := process.effects) is None:
+        if not isinstance(effects := process.feed, EffectFeed):
             raise WireError("protocol", "it has sent a message that only a partial copy may send")
-        with _checked():
+        try:
             if isinstance(message, msg.AskQuery):
                 effects.ask(message)
             elif isinstance(message, msg.Subscribe):
                 effects.subscribe(message)
             else:
                 effects.cancel(message.numbers)
+        except _UNDECODABLE as error:
+            raise _invalid(error) from error
         self._send_effects_now(process, effects)
 
     def _send_effects_now(self, process: Served, effects: EffectFeed) -> None:
         """Answer a message without waiting for a step, unless that takes more than one message."""
         if self._can_feed(process) and not effects.is_busy:
             effects.send()
-        if effects.has_work or effects.waits_for_entries:
+        if not effects.is_idle:
             self._visit(process)
             self._node.engine.needs_replication = True  # a full step is not needed
 
@@ -278,7 +264,7 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _send(self, process: Served, message: msg.FromNode | msg.ToConnected) -> None:
         process.connection.send(msg.encode(message))
-        if process.connection.dead and process.is_fed:
+        if process.connection.dead and process.feed is not None:
             self._on_activity(process)
 
     def _forward(self, process: Served, command: bytes) -> None:
@@ -291,7 +277,7 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
-        accepted = command if process.effects is None else process.effects.accept(decoded, command)
+        accepted = command if process.feed is None else process.feed.accept(decoded, command)
         if accepted is not None and len(process.commands) < COMMANDS_MAX:
             process.commands.append(accepted)
         self._pass_on(process)
@@ -329,67 +315,41 @@ class CopyFeed(ABC, Generic[Served]):
         self._report_status(self._node.engine.clock())
         if self._node.store.table.due:  # after a crash, the history would begin here
             self._report_progress_to_watches()
-        self._may_copy_state, work = True, 0
+        work = 0
         for key, process in list(self._due.items()):
-            if process.effects is not None and work >= STEP_BYTES:
+            feed = process.feed
+            if work >= STEP_BYTES and not isinstance(feed, LogFeed):
                 self._node.engine.needs_replication = True  # those that were left out come first in the next step
                 continue
-            if process.is_fed:
-                work += self._attend_to(process)
+            if feed is not None:
+                work += self._attend_to(process, feed)
             del self._due[key]
-            if process.connection.dead or (process.is_fed and not self._is_idle(process)):
+            is_idle = feed is None or (feed.is_idle and not process.commands and self._can_feed(process))
+            if process.connection.dead or not is_idle:
                 self._due[key] = process
-        self._keep_log()
+        self._logs.end_step()
 
-    def _attend_to(self, process: Served) -> int:
-        """Send a process what is due. Returns the amount of work that its effects have taken."""
+    def _attend_to(self, process: Served, feed: Feed) -> int:
+        """Send a process what is due. Returns how much of `STEP_BYTES` that has used."""
         if process.term_id is not None and not process.is_refused:
-            self._verify(process)
+            self._verify(process, feed)
         if process.commands:
             self._pass_on(process)
         if process.status is not None:
             self._send_status(process)
-        if not self._can_feed(process):
-            return 0
-        if (effects := process.effects) is None:
-            self._send_log(process)
-            return 0
-        work = effects.send()
-        if effects.has_work:
-            self._node.engine.needs_replication = True
-        return work
+        return feed.send() if self._can_feed(process) else 0
 
     def _send_status(self, process: Served) -> None:
         if process.status is not None and not process.connection.full:
             process.connection.send(process.status)
             process.status = None
 
-    def _is_idle(self, process: Served) -> bool:
-        """Whether steps may skip a process until something concerns it, or its connection has room again."""
-        effects = process.effects
-        if effects is None or process.commands or not self._can_feed(process):
-            return False
-        return not (effects.has_work or effects.waits_for_entries)
-
     def _report_progress_to_watches(self) -> None:
         """Move the watches on to the present revision, from which this node can continue them after a restart."""
         for process in self._processes.values():
-            if process.effects is not None and process.effects.has_watches:
-                process.effects.report_progress()
+            if isinstance(process.feed, EffectFeed) and process.feed.has_watches:
+                process.feed.report_progress()
                 self._visit(process)
-
-    def _keep_log(self) -> None:
-        """Keep the log entries that a process still needs to catch up after it was sent the whole state (rule 2)."""
-        store = self._node.store
-        wanted = [
-            process.sent
-            for process in self._due.values()
-            if process.state_at is not None and store.log.bytes <= LOG_RETAIN_BYTES + CATCH_UP * process.state_bytes
-        ]
-        if wanted:
-            store.wanted_after[self._kind] = min(wanted)
-        else:
-            store.wanted_after.pop(self._kind, None)
 
     def _report_status(self, now: float) -> None:
         """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
@@ -439,12 +399,13 @@ class CopyFeed(ABC, Generic[Served]):
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
         )
         # Only full copies hide expired keys, and they are always due.
-        to = self._processes.values() if is_for_all else [each for each in self._due.values() if each.effects is None]
+        full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
+        to = self._processes.values() if is_for_all else [*full_copies]
         self._announce(report, to)
         for process in to:
             # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
-            if process.effects is not None and (is_news or not process.sends_pings):
-                process.effects.report_progress()
+            if process.feed is not None and (is_news or not process.sends_pings):
+                process.feed.report_progress()
                 self._visit(process)
 
     def _reported_status(self) -> Status:
@@ -454,56 +415,6 @@ class CopyFeed(ABC, Generic[Served]):
         self._status = msg.encode(report)
         for process in processes:
             process.status = self._status
-
-    def _send_log(self, process: Served) -> None:
-        """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
-        first (rules 2 and 3)."""
-        engine, connection = self._node.engine, process.connection
-        applied = engine.state.last_applied
-        while process.rows is not None or process.sent < applied:
-            if connection.full or connection.dead:
-                return
-            if process.rows is not None:
-                rows = next(process.rows, [])
-                process.state_bytes += sum(map(_size_of, rows))
-                self._send(process, msg.Rows(rows, last=not rows))
-                if rows:
-                    self._request_full_step()
-                    return
-                process.rows = None
-            elif process.release.level < engine.machine.level:  # the level has risen since the process was accepted
-                self._send(process, msg.AttachRefused(too_old(process)))
-                process.sent = applied
-            elif process.sent >= self._node.store.log.start.index:
-                connection.send(self._entries_from(process.sent + 1))
-                process.sent = self._entries[1]
-            elif self._may_copy_state:
-                self._may_copy_state = False
-                self._begin_state(process)
-            else:
-                self._request_full_step()
-                return
-        if process.state_at is not None and process.applied >= process.state_at:
-            process.state_at = None
-
-    def _entries_from(self, first: int) -> bytes:
-        """Return an encoded message with the entries from `first` on. The last message is cached, because other
-        processes usually need the same one."""
-        applied = self._node.engine.state.last_applied
-        if self._entries[0] != first or self._entries[1] < applied:
-            entries = self._node.store.log.entries_from(first, CHUNK_BYTES, applied)
-            body = msg.encode(msg.Entries(first, [entry.command for entry in entries]))
-            self._entries = first, first + len(entries) - 1, body
-        return self._entries[2]
-
-    def _begin_state(self, process: Served) -> None:
-        machine, applied = self._node.machine, self._node.machine.applied_index
-        sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
-        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, machine.system_rows.copy())
-        self._send(process, header)
-        rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
-        process.rows = in_parts(rows, _size_of, CHUNK_BYTES)
-        process.sent, process.state_at, process.state_bytes = applied, applied, 0
 
     # -- requests, in worker threads ----------------------------------------------------------------------------------
 
@@ -539,7 +450,7 @@ class CopyFeed(ABC, Generic[Served]):
         self._workers.close()
         self._readers.close()
         for process in self._processes.values():
-            if (effects := process.effects) is not None and isinstance(failure, ClosedError) and effects.has_watches:
+            if isinstance(effects := process.feed, EffectFeed) and isinstance(failure, ClosedError):
                 effects.report_progress()  # the next node's history begins here
                 self._send_effects_now(process, effects)
             process.connection.close()
@@ -555,24 +466,9 @@ class CopyFeed(ABC, Generic[Served]):
         self._readers.join()
 
 
-@contextmanager
-def _checked() -> Iterator[None]:
-    """Disconnect a process whose message can't be decoded."""
-    try:
-        yield
-    except (MsgspecError, ValueError, RecursionError, EncodingError) as error:
-        raise WireError("protocol", f"not a message of this release: {error}") from error
+_UNDECODABLE = MsgspecError, ValueError, RecursionError, EncodingError
 
 
-def too_old(process: Subscriber) -> str:
-    """Return the refusal for a process whose release can't read the cluster's log."""
-    return (
-        f"this program has release {process.release.version} of replidict, and the cluster has moved on to a later "
-        "one, whose log it can't read: upgrade it, too, and restart it"
-    )
-
-
-def _size_of(row: msg.Row) -> int:
-    """Return the approximate size of a row in a message, in bytes."""
-    _, key, value, _ = row
-    return 256 + len(key) + len(value)
+def _invalid(error: Exception) -> WireError:
+    """Return the error that disconnects a process whose message can't be decoded."""
+    return WireError("protocol", f"not a message of this release: {error}")

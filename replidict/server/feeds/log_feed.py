@@ -1,0 +1,152 @@
+"""Sends the log to the processes that copy all keys.
+
+Rules:
+
+1. Entries are read from the log only when a process's connection can take more data, so nothing piles up in memory for
+   a slow process. If the log no longer has the next entry that a process needs, the process is sent the whole state
+   again. The entries that follow this state are then retained until the process has caught up. A suspended process
+   might never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
+2. Sending the state must not hold up writes. So one step copies the state for at most one process, and sends each
+   process at most one chunk of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from typing_extensions import override
+
+from replidict.node.raft_node import RaftNode
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.long_work import in_parts
+from replidict.server.feeds.feed import Feed
+from replidict.storage.log import LOG_RETAIN_BYTES
+from replidict.transport.framing import FrameConnection
+from replidict.version import Release
+
+CHUNK_BYTES = 256 * 1024
+CATCH_UP = 4
+
+
+class LogFeeds:
+    """What the log feeds of one kind of process share. Only the node's thread may use it."""
+
+    def __init__(self, node: RaftNode, kind: str) -> None:
+        self.node, self._kind = node, kind
+        self.may_copy_state = True
+        """False once this step has copied the state (rule 2)."""
+        self.catching_up: dict[LogFeed, int] = {}
+        """The feeds whose processes have not applied the state that they were sent, each with that state's index."""
+        self._entries = 0, 0, b""  # the last `Entries` message: first index, last index, body
+
+    def entries_from(self, first: int) -> tuple[int, bytes]:
+        """Return the last index and the body of a message with the entries from `first` on. The last message is cached,
+        because other processes usually need the same one."""
+        applied = self.node.engine.state.last_applied
+        if self._entries[0] != first or self._entries[1] < applied:
+            entries = self.node.store.log.entries_from(first, CHUNK_BYTES, applied)
+            body = msg.encode(msg.Entries(first, [entry.command for entry in entries]))
+            self._entries = first, first + len(entries) - 1, body
+        return self._entries[1:]
+
+    def end_step(self) -> None:
+        """Keep the log entries that a process still needs to catch up after it was sent the whole state (rule 1)."""
+        self.may_copy_state = True
+        store = self.node.store
+        excess = store.log.bytes - LOG_RETAIN_BYTES
+        if wanted := [feed.sent for feed in self.catching_up if excess <= CATCH_UP * feed.state_bytes]:
+            store.wanted_after[self._kind] = min(wanted)
+        else:
+            store.wanted_after.pop(self._kind, None)
+
+
+class LogFeed(Feed):
+    """The log for one process."""
+
+    is_idle = False
+
+    def __init__(self, feeds: LogFeeds, connection: FrameConnection, release: Release, copied: int) -> None:
+        """`copied` is the index of the last entry in the process's copy, or -1 if it has none."""
+        self._feeds, self._node = feeds, feeds.node
+        self._connection, self._release = connection, release
+        self.sent = copied
+        """The index of the last entry sent to the process."""
+        self.state_bytes = 0
+        """The size of the rows of the state that was last sent."""
+        self._rows: Iterator[list[msg.Row]] | None = None  # the rest of the state, while that is being sent
+        self._applied = 0
+
+    @override
+    def replace_copy(self) -> None:
+        self.sent = -1
+
+    @override
+    def on_applied(self, index: int) -> None:
+        self._applied = index
+
+    @override
+    def end(self) -> None:
+        self._rows = None
+        self._feeds.catching_up.pop(self, None)
+
+    @override
+    def send(self) -> int:
+        """The log uses none of the step's budget, because it is encoded once for all processes."""
+        catching_up = self._feeds.catching_up
+        if self._send_entries() and self in catching_up and self._applied >= catching_up[self]:
+            del catching_up[self]
+        return 0
+
+    def _send_entries(self) -> bool:
+        """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
+        first. Returns whether everything was sent."""
+        engine, connection = self._node.engine, self._connection
+        applied = engine.state.last_applied
+        while self._rows is not None or self.sent < applied:
+            if connection.full or connection.dead:
+                return False
+            if self._rows is not None:
+                rows = next(self._rows, [])
+                self.state_bytes += sum(map(_size_of, rows))
+                connection.send(msg.encode(msg.Rows(rows, last=not rows)))
+                if rows:
+                    engine.needs_full_step = True
+                    return False
+                self._rows = None
+            elif self._release.level < engine.machine.level:  # the level has risen since the process was accepted
+                connection.send(msg.encode(msg.AttachRefused(too_old(self._release))))
+                self.sent = applied
+            elif self.sent >= self._node.store.log.start.index:
+                self.sent, body = self._feeds.entries_from(self.sent + 1)
+                connection.send(body)
+            elif self._feeds.may_copy_state:
+                self._feeds.may_copy_state = False
+                self._begin_state()
+            else:
+                engine.needs_full_step = True
+                return False
+        return True
+
+    def _begin_state(self) -> None:
+        machine, applied = self._node.machine, self._node.machine.applied_index
+        sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
+        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, machine.system_rows.copy())
+        self._connection.send(msg.encode(header))
+        rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
+        self._rows = in_parts(rows, _size_of, CHUNK_BYTES)
+        self.sent = self._feeds.catching_up[self] = applied
+        self.state_bytes = 0
+
+
+def too_old(release: Release) -> str:
+    """Return the refusal for a process whose release can't read the cluster's log."""
+    return (
+        f"this program has release {release.version} of replidict, and the cluster has moved on to a later "
+        "one, whose log it can't read: upgrade it, too, and restart it"
+    )
+
+
+def _size_of(row: msg.Row) -> int:
+    """Return the approximate size of a row in a message, in bytes."""
+    _, key, value, _ = row
+    return 256 + len(key) + len(value)
