@@ -115,6 +115,8 @@ class WatchChecks:
                 | cmd.BreakLock()
                 | cmd.Expire()
                 | cmd.CloseSession()
+                | cmd.CreateToken()
+                | cmd.UpdateToken()
             ):
                 return None
         raise AssertionError(operation)
