@@ -30,6 +30,7 @@ from replidict.machine.key_runs import KeyRuns
 from replidict.operations import answers
 from replidict.protocol import copy_messages as msg
 from replidict.remote.network_link import NetworkLink
+from replidict.remote.partial_copy import PartialCopy
 from replidict.server.feeds import chunks
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
@@ -547,6 +548,7 @@ def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, conn
 def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monkeypatch):
     """Meanwhile `connect` does not time out, and the process does not look for another node."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(PartialCopy, "_resume", lambda self: None)
     node.update({f"flags/{number}": number for number in range(100)})
     d = connect("flags/")
     copy, on_message, arriving = copy_of(d), copy_of(d).on_message, []

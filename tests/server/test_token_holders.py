@@ -28,6 +28,7 @@ from replidict.server.feeds import token_feed
 from replidict.server.feeds.effect_feed import TRANSACT_LOCKS_MAX
 from replidict.server.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
 from replidict.token_keys import parse_token
+from replidict.version import THIS
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.command import run
 from tests.support.concurrency import in_child
@@ -405,7 +406,7 @@ def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, cap
     monkeypatch.setattr(token_feed, "ALLOWANCE_BYTES", 2**19)
     node.update({f"own/{name}": bytes(2**22 - 100) for name in ("large", *"abcdefg")})
     with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
-        holder.send(msg.Connect(msg.VERSION, "0.5.0", "", 0, False, 0.0, 5, None, EVERYTHING))
+        holder.send(msg.Connect(msg.VERSION, THIS.version, "", 0, False, 0.0, THIS.level, None, EVERYTHING))
         for number in range(2, 300):
             holder.send(FLOODS[flood](number))
         wait_until(lambda: "the token 'app' has exceeded a limit" in caplog.text, "the node refuses")
@@ -420,7 +421,7 @@ def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeyp
     monkeypatch.setattr(token_feed, "STALLED", 0.2)
     node.update({f"own/{n}": bytes(2**22 - 100) for n in range(8)})
     with holder_of(node, token) as stalled:
-        stalled.send(msg.Connect(msg.VERSION, "0.5.0", "", 0, False, 0.0, 5, None, EVERYTHING))
+        stalled.send(msg.Connect(msg.VERSION, THIS.version, "", 0, False, 0.0, THIS.level, None, EVERYTHING))
         with connect(node, token, copy=False, timeout=60) as d:
             wait_until(lambda: d.increment("own/n") and "a process doesn't read" in caplog.text, "it is disconnected")
             assert stalled.until(lambda: False) is None and d.increment("own/n")
