@@ -39,7 +39,10 @@ class ReplidictError(Exception):
 
 
 class NotCommitted(ReplidictError):
-    """The write was not applied and never will be, for instance because there is no leader. It is safe to try again."""
+    """The write was not applied and never will be, for instance because there is no leader.
+
+    It is safe to try again. But of the subclasses, only `TransactionConflict` goes away without another remedy.
+    """
 
 
 class TransactionConflict(NotCommitted):

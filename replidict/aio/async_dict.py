@@ -791,7 +791,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         async def take() -> Lease:
             return Lease(driver, await driver.run(request_lease, seconds, driver.core.timeout))
 
-        return Taking(take)
+        return Taking("lease", take)
 
     def register(self, key: K, value: V, *, ttl: Seconds = 10.0) -> Taking[Registration[V]]:
         """Store a key that exists for as long as this process lives. See `ReplicatedDict.register`.
@@ -811,7 +811,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             await self._driver.run(registration._begin, value)
             return registration
 
-        return Taking(take)
+        return Taking("register", take)
 
     def lock(self, name: str, *, ttl: Seconds = 10.0, shared: bool = False, info: str = "") -> Lock:
         """Create a lock that only one process of the cluster can hold at a time. See `ReplicatedDict.lock`.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import warnings
 from asyncio import CancelledError
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
@@ -75,6 +76,12 @@ async def ended(
         raise cancelled
 
 
+def must_end(task: asyncio.Task[Any], error: BaseException) -> bool:
+    """Whether an error from the program's coroutine is meant to end the task that awaits it. If the task is not being
+    cancelled, a `CancelledError` only means that something was cancelled that the coroutine awaits."""
+    return isinstance(error, GeneratorExit) or (isinstance(error, CancelledError) and task.cancelling() > 0)
+
+
 def _shielded() -> AbstractContextManager[object]:
     """Return a context that shields the task from anyio's cancellation. Otherwise, anyio would cancel the task in every
     iteration of the event loop, causing a busy loop."""
@@ -90,11 +97,19 @@ class Taking(Coroutine[Any, Any, Taken]):
     the end of the block, `async with` also revokes the lease or finishes the job. The request is a coroutine, so
     `asyncio.create_task` accepts it, too."""
 
-    def __init__(self, take: Callable[[], Coroutine[Any, Any, Taken]]) -> None:
+    def __init__(self, method: str, take: Callable[[], Coroutine[Any, Any, Taken]]) -> None:
+        self._method = method
         self._take = take
+        self._is_used = False
+
+    def __del__(self) -> None:
+        if not self._is_used:
+            text = f"{self._method}() was never awaited, so it did nothing: write `await` or `async with` before it"
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     @cached_property
     def _coroutine(self) -> Coroutine[Any, Any, Taken]:
+        self._is_used = True
         return self._take()
 
     @override
@@ -111,6 +126,7 @@ class Taking(Coroutine[Any, Any, Taken]):
 
     @override
     def __await__(self) -> Generator[Any, Any, Taken]:
+        self._is_used = True
         return self._take().__await__()
 
     async def __aenter__(self) -> Taken:
@@ -123,6 +139,7 @@ class Taking(Coroutine[Any, Any, Taken]):
     if not TYPE_CHECKING:  # type checkers must still refuse a plain `with`
 
         def __enter__(self):
+            self._is_used = True
             raise TypeError("this is the asyncio interface: write `async with` instead of `with`")
 
         def __exit__(self, *exception):

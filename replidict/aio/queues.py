@@ -265,7 +265,7 @@ class Queue(BaseQueue[V]):
         If the call is cancelled after it has taken a job, the job is given back, as it is when an `async with` block
         raises an error. See `replidict.Queue.get` for arguments and errors.
         """
-        return Taking(lambda: self._get(block, timeout))
+        return Taking("get", lambda: self._get(block, timeout))
 
     async def _get(self, block: bool, timeout: Seconds | None) -> Job[V]:
         return self._job(await self._driver.run(self._take, block, timeout))
@@ -314,13 +314,16 @@ class Queue(BaseQueue[V]):
         cron: str | None = None,
         every: Seconds | None = None,
         timezone: Zone = "UTC",
+        priority: int = 0,
+        unique: bool = False,
     ) -> Taking[Schedule]:
         """Put a job at each due time, from a task: `async with jobs.schedule(...)`, or `await jobs.schedule(...)`.
 
         `value` may also be a coroutine function. See `replidict.Queue.schedule` for arguments and errors.
         """
-        schedule = Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone))
-        return Taking(lambda: schedule._open(self._driver))
+        times = DueTimes(cron, every, timezone)
+        schedule = Schedule(self._core, self._scheduling(name, priority, unique), name, value, times)
+        return Taking("schedule", lambda: schedule._open(self._driver))
 
     async def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:
         """Remove the record of a schedule that is no longer wanted. See `replidict.Queue.unschedule`."""

@@ -6,9 +6,10 @@ import asyncio
 from inspect import isawaitable
 from typing import Self
 
-from replidict.aio.calls import ended
+from replidict.aio.calls import ended, must_end
 from replidict.aio.waiting import Driver
 from replidict.api.schedules import BaseSchedule
+from replidict.runtime.stop_signals import is_from_signal
 
 
 class Schedule(BaseSchedule):
@@ -24,7 +25,7 @@ class Schedule(BaseSchedule):
     _task: asyncio.Task[None]
 
     async def _open(self, driver: Driver) -> Self:
-        await driver.run(self._loop.open)
+        await driver.run(self._open_loop)
         self._task = asyncio.get_running_loop().create_task(self._run(driver), name=f"schedule {self._name}")
         return self
 
@@ -49,9 +50,8 @@ class Schedule(BaseSchedule):
                 try:
                     value = self._make(due)
                     data = self._encode(await value if isawaitable(value) else value)
-                except (Exception, asyncio.CancelledError) as error:
-                    # If the task is not being cancelled, only something that the function awaits was.
-                    if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+                except BaseException as error:
+                    if must_end(self._task, error) or is_from_signal(error):
                         raise
                     loop.note_no_value(due, error)
                 else:

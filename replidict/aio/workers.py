@@ -8,9 +8,11 @@ from contextlib import AbstractAsyncContextManager, suppress
 from inspect import isawaitable
 from typing import Any, Self
 
-from replidict.aio.calls import ended
+from typing_extensions import override
+
+from replidict.aio.calls import ended, must_end
 from replidict.aio.waiting import Driver, TaskWaiter
-from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, running_in
+from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, TimedCall, running_in
 from replidict.errors import brief
 from replidict.options import Seconds
 from replidict.runtime.stop_signals import on_stop_signal
@@ -21,8 +23,8 @@ class Worker(BaseWorker):
 
     Like `replidict.Worker`, but it is used with `async with`, and `stop` must be awaited.
 
-    Attributes:
-        error: The error that has ended this worker, or None. Errors of single jobs are only logged.
+    A handler is cancelled when its job reaches the queue's `time_limit`. If it calls `sys.exit`, only the attempt
+    fails. But asyncio ends the event loop if another task does so, including one that the handler has created.
     """
 
     def __init__(
@@ -34,6 +36,8 @@ class Worker(BaseWorker):
         grace: Seconds,
     ) -> None:
         super().__init__(queue, handler, concurrency, grace, driver.waiter)
+        self._job_tasks: dict[Slot, asyncio.Task[None]] = {}
+        self._was_cancelled = False
         self._task = asyncio.create_task(self._supervise(), name=f"worker {self._name}")
 
     async def stop(self) -> None:
@@ -60,11 +64,28 @@ class Worker(BaseWorker):
         with on_stop_signal(self._interrupt):
             ticks = asyncio.create_task(_tick())
             try:
-                await ended(self._task, on_cancel=self._interrupt)
+                await ended(self._task, on_cancel=self._on_cancel)
+                await asyncio.sleep(self._until_copy_arrives)
             finally:
                 ticks.cancel()
-        if self.error is not None:
-            raise self.error
+        if self._error is not None:
+            raise self._error
+
+    def _on_cancel(self) -> None:
+        """Stop as after a signal, which may be the cause of the cancellation. A second one ends the grace period."""
+        self._interrupt()
+        if self._was_cancelled:
+            self._hurry()
+        self._was_cancelled = True
+
+    @override
+    def _time_out(self, slot: Slot, call: TimedCall) -> None:
+        super()._time_out(slot, call)
+        self._job_tasks[slot].cancel("the job took longer than its time_limit")
+
+    @override
+    def _describe_stuck(self, call: TimedCall) -> str:
+        return "Its task was cancelled, but has caught the CancelledError or is still cleaning up"
 
     async def _supervise(self) -> None:
         waiter = self._supervisor
@@ -87,7 +108,7 @@ class Worker(BaseWorker):
                 await waiter.run(self._settle(had_jobs))
                 await asyncio.wait(tasks, timeout=self._core.timeout)
             finally:
-                self._ended.set()
+                self._note_end()
 
     async def _run(self, slot: Slot) -> None:
         waiter, task = slot.waiter, asyncio.current_task()
@@ -96,8 +117,9 @@ class Worker(BaseWorker):
         try:
             while not task.cancelling() and (job := await waiter.run(self._next(slot))) is not None:
                 # A handler may cancel its own task, or set context variables. That must not affect later jobs.
+                self._job_tasks[slot] = asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
                 with suppress(asyncio.CancelledError):  # if this task is cancelled too, the loop ends
-                    await asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
+                    await self._job_tasks[slot]
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- `work` raises it
@@ -108,10 +130,10 @@ class Worker(BaseWorker):
         being cancelled."""
         try:
             async with job:
-                with self._handling(slot):
+                with self._handling(slot, job):
                     self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
-        except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, asyncio.CancelledError) and parent.cancelling():
+        except BaseException as error:
+            if must_end(parent, error) or not self._only_ends_attempt(error):
                 raise
             self._log_failure(slot, job, error)
 

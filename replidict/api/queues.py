@@ -45,6 +45,7 @@ from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.schedules.due_times import DueTimes, Zone
 from replidict.schedules.loop import record_key, remove_record, remove_records
+from replidict.schedules.records import FOLDER
 
 logger = Logger(__name__)
 
@@ -99,6 +100,14 @@ NOT_COMMITTED = "the transaction that was to finish the job did not commit"
 def rest_of(delay: Seconds) -> int:
     """Return the delay of a job in milliseconds. Raises `ValueError` if it is invalid."""
     return milliseconds(seconds_of(delay, "delay")) if delay else 0
+
+
+def check_priority(priority: int) -> None:
+    """Raise `ValueError` if the priority of a job is invalid."""
+    if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
+        raise ValueError(
+            f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
+        )
 
 
 class BaseJob(Unpicklable, Generic[V]):
@@ -372,6 +381,8 @@ class Job(BaseJob[V]):
         therefore applied exactly once, even if the job is taken several times. If the transaction fails, the job is
         given back when the job's `with` block ends, so call `transact` inside that block, not around it.
 
+        A worker takes its next job during this call, so it chooses that job before the transaction adds new ones.
+
         Args:
             t: A transaction from `ReplicatedDict.transaction` or `transact`, or None to remove the job now.
 
@@ -537,15 +548,22 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     def _putting(self, value: V, priority: int, delay: Seconds, unique: str | None) -> cmd.PutJob:
         """Validate the arguments of `put`, and return its operation."""
-        if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
-            raise ValueError(
-                f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
-            )
+        check_priority(priority)
         rest_ms = rest_of(delay)
         data = self._core.codec.encode(value)
         if unique is None:
             return cmd.PutJob(self._prefix, data, int(priority), rest_ms)
         return cmd.PutUniqueJob(self._prefix, data, int(priority), rest_ms, text_of(unique, "unique", 1))
+
+    def _scheduling(self, name: str, priority: int, unique: bool) -> cmd.PutJob:
+        """Validate the arguments of `schedule`, and return the operation that puts its jobs, without a value."""
+        check_priority(priority)
+        if not isinstance(unique, bool):
+            raise ValueError(f"unique={brief(unique)}: must be True or False, because the schedule names its jobs")
+        if not unique:
+            return cmd.PutJob(self._prefix, b"", int(priority), 0)
+        job_name = FOLDER + text_of(name, "name", 1)
+        return cmd.PutUniqueJob(self._prefix, b"", int(priority), 0, text_of(job_name, "name", 1))
 
     def _put(
         self, waiter: Waiter, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
@@ -603,7 +621,8 @@ class Queue(BaseQueue[V]):
     """A queue of jobs for several processes of the cluster, with `put` and `get` as in `queue.Queue`.
 
     Each job is stored under an ordinary key: the prefix, followed by the job's number, padded with zeros to
-    16 digits. Created by `ReplicatedDict.queue`.
+    16 digits. If you set or import such a key, it becomes a job. If you overwrite the key of a running job, its worker
+    loses it, and it is handed out again with the new value. Created by `ReplicatedDict.queue`.
     """
 
     @overload
@@ -682,7 +701,7 @@ class Queue(BaseQueue[V]):
             ValueError: `timeout` is negative.
             NotCommitted: No majority could be reached.
             DecodingError: This machine can't decode the value. The job was given back, which uses no attempt if a
-                worker is waiting that hasn't tried it.
+                worker is waiting that hasn't tried it, and fewer than 100 workers have passed it on.
             ClosedError, StorageError: The node has stopped.
 
         Example:
@@ -700,11 +719,16 @@ class Queue(BaseQueue[V]):
         """Call `handler(job)` for each job, in threads, until the process gets SIGTERM or Ctrl-C.
 
         Each job runs as in `with job:`. If the handler returns, the job is removed. If it raises an error, the error
-        is logged and the job is retried. During an outage, the worker waits for the cluster to return.
+        is logged and the job is retried. That includes `SystemExit`. Each job has its own context variables. During an
+        outage, the worker waits for the cluster to return. A job that ends meanwhile is removed afterwards, unless the
+        outage outlasts the queue's `ttl`.
 
-        After the signal, the worker stops as with `Worker.stop`, and the call returns. A second signal ends the grace
-        period. The earlier signal handlers are restored at the end. Only the main thread can handle signals, so use
-        `worker` in other threads.
+        After the signal, the worker stops as with `Worker.stop`, and the call returns. Another signal ends the grace
+        period, unless it arrives within a second: launchers such as `timeout` deliver one signal twice. An error after
+        the signal uses no attempt, because systemd and Ctrl-C also signal the programs that a handler has started.
+
+        One signal stops all calls of `work` in the process. A signal that the process ignores is left alone, and the
+        earlier handlers are restored at the end. Only the main thread can handle signals, so use `worker` in others.
 
         Args:
             handler: A plain function that takes a `Job`.
@@ -714,7 +738,8 @@ class Queue(BaseQueue[V]):
 
         Raises:
             ValueError: An argument is invalid.
-            TypeError: `handler` takes no job, is a coroutine function, or has returned an awaitable.
+            TypeError: `handler` takes no job, is a coroutine function, or has returned an awaitable before it has
+                finished any job.
             AccessDenied: The token doesn't cover this queue, or was revoked.
             ReplidictError: This prefix is used by a stream.
             ClosedError, StorageError: The node has stopped.
@@ -760,6 +785,8 @@ class Queue(BaseQueue[V]):
 
     def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. Its attempts start over.
+
+        This works even if a newer job has taken its `unique` name.
 
         Args:
             number: The number of the job.
@@ -808,6 +835,8 @@ class Queue(BaseQueue[V]):
         cron: str | None = None,
         every: Seconds | None = None,
         timezone: Zone = "UTC",
+        priority: int = 0,
+        unique: bool = False,
     ) -> Schedule:
         """Put a job at each due time, from a background thread, until the schedule or the dict is closed.
 
@@ -818,20 +847,31 @@ class Queue(BaseQueue[V]):
         The call writes the schedule's record. If there is no majority, or the dict is full, it logs a warning and
         returns within the dict's timeout, and the schedule keeps trying.
 
+        The clock that is furthest ahead decides when a job is put. If a clock jumps back, no time puts a second job.
+        If it jumps ahead, jobs are put early, and not again. Once it is corrected, the times that it jumped over still
+        put their jobs, except in the last hour before the early ones. If the record is deleted, overwritten or
+        reverted, a running process writes it again. With no process running, the schedule starts afresh, or continues
+        from the reverted record and may repeat its latest time.
+
         Args:
-            name: Identifies the schedule within this queue, across processes and restarts.
+            name: Identifies the schedule within this queue, across processes and restarts. If the name is already
+                open in this dict for another job, you get a `UserWarning`, because each time puts only one of them.
             value: The value of each job, or a function that takes the due time and returns the value. The due time is a
                 `datetime` in `timezone`. The function may run more than once for a due time, in several processes. If
                 it raises an error, the error is logged, and the function is called again after a backoff.
-            cron: A cron expression, such as "0 3 * * *" for every night at three.
+            cron: A cron expression, such as "0 3 * * *" for every night at three, or "@hourly", "@daily", "@midnight",
+                "@weekly", "@monthly", "@yearly" or "@annually". If it restricts both the day of the month and the
+                weekday, a day is due if either matches.
             every: Seconds between two due times, instead of `cron`. They count from the epoch, not from this call.
             timezone: The time zone of `cron`, such as "Europe/Berlin".
+            priority: The priority of the jobs, as for `put`.
+            unique: Whether to skip a due time while the schedule's last job is waiting, delayed or running.
 
         Returns:
             A `Schedule`, which can be used in a `with` block.
 
         Raises:
-            ValueError: `name`, `cron`, `every` or `timezone` is invalid.
+            ValueError: `name`, `cron`, `every`, `timezone`, `priority` or `unique` is invalid.
             TypeError: The function is a coroutine function, or doesn't take the due time.
             ReplidictError: This prefix is already used by a stream.
             EncodingError, ClosedError, StorageError: As for `ReplicatedDict.set`.
@@ -842,7 +882,8 @@ class Queue(BaseQueue[V]):
             ...     print(job.value)
             are you there?
         """
-        return Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone))
+        times = DueTimes(cron, every, timezone)
+        return Schedule(self._core, self._scheduling(name, priority, unique), name, value, times)
 
     def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:
         """Remove the record of a schedule that is no longer wanted. Jobs that it has put stay in the queue.
@@ -872,7 +913,8 @@ class Queue(BaseQueue[V]):
         """Remove all jobs in any state, the records of schedules, and the counter. Numbers then start at 1 again.
 
         A long queue is removed in several commands, so that other writes don't have to wait. If the call fails, some
-        jobs may be left: call it again. The next `put` or `get` creates a new queue.
+        jobs may be left: call it again. The next `put` or `get` creates a new queue. Workers lose their running
+        jobs, and keep waiting for new ones.
 
         Args:
             timeout: Seconds to wait for a majority for each command, or None for the dict's timeout.

@@ -75,6 +75,7 @@ from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
+from replidict.schedules.listing import page_without_records, without_records
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
@@ -602,7 +603,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return self._decoded(core.keyspace.items())
 
     def _decoded(self, items: Mapping[Any, Item]) -> dict[K, V]:
-        return {key: self._decode(key, item.value) for key, item in items.items()}
+        return {key: self._decode(key, item.value) for key, item in without_records(self._core.codec, items).items()}
 
     @overload
     def scan(
@@ -677,12 +678,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_page(prefix, after, limit)
         self._core.await_loaded()
-        keyspace, decode = self._core.keyspace, self._decode
+        keyspace, codec, decode = self._core.keyspace, self._core.codec, self._decode
         warn_of_pattern(keyspace, ..., prefix)
         if not versioned:
-            return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
+            pairs = page_without_records(codec, lambda most: keyspace.pairs(prefix, after, most, reverse)[1], limit)
+            return [(key, decode(key, item.value)) for key, item in pairs]
         copy = self._core.copy
-        page = keyspace.pairs_with_deadlines(prefix, after, limit, reverse)
+        page = page_without_records(codec, lambda n: keyspace.pairs_with_deadlines(prefix, after, n, reverse), limit)
         return [(key, versioned_of(decode(key, item.value), item, deadline, copy)) for key, item, deadline in page]
 
     @override
@@ -695,17 +697,17 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __len__(self) -> int:
         """Return the number of keys in this node's copy."""
-        return self._core.keyspace.count()
+        return self._core.listing.count()
 
     @override
     def __iter__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in insertion order."""
-        return iter(self._core.keyspace.items(values=False))  # type: ignore[arg-type]
+        return iter(self._core.listing.items(values=False))  # type: ignore[arg-type]
 
     @override
     def __reversed__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in reverse insertion order."""
-        return reversed(self._core.keyspace.items(values=False))  # type: ignore[arg-type]
+        return reversed(self._core.listing.items(values=False))  # type: ignore[arg-type]
 
     @override
     def keys(self) -> Keys[K]:
@@ -721,12 +723,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> list(d.items()), list(d.keys()), list(d.values())
             ([('a', 1), ('b', 2)], ['a', 'b'], [1, 2])
         """
-        return Items(self, self._core.keyspace.items, self._decode)
+        return Items(self, self._core.listing.items, self._decode)
 
     @override
     def values(self) -> Values[V]:
         """Return a view of the values. Each iteration uses a consistent snapshot, and may raise `DecodingError`."""
-        return Values(self, self._core.keyspace.items, self._decode)
+        return Values(self, self._core.listing.items, self._decode)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
@@ -1609,7 +1611,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
             max_attempts: After this many attempts, a job has failed. None means no limit.
             time_limit: Seconds after which a worker loses its job, even if it is alive. None means no limit. Like
-                `ttl` and `max_attempts`, this applies to the jobs that are taken with this object.
+                `ttl` and `max_attempts`, this applies to the jobs that are taken with this object. An asyncio worker
+                cancels the handler then, and a worker with threads reports it if it runs on.
             backoff: A function that is given the number of attempts so far, and returns the seconds until the next one.
                 It is called when a job's `with` block ends with an error. None means 0, 1, 2, 4, ... up to 60 seconds.
                 If the function raises or returns no valid time, that is logged, and the default is used.
@@ -2362,7 +2365,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         elif self._core.copy.failure is None and not self._core.copy.copies(self._core.keyspace.prefix):
             state = f"copy={list(self._core.copy.prefixes or ()) or False}"
         elif self._core.copy.failure is None:
-            items = self._map.copy()
+            items = without_records(self._core.codec, self._map.copy())
             state = f"{len(items)} keys: {contents(items.items(), self._decode)}"
         else:
             state = "closed"

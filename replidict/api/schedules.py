@@ -7,13 +7,21 @@ import threading
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Self
+from weakref import WeakValueDictionary
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.copy.waiting import ThreadWaiter
-from replidict.operations.arguments import check_has_run, check_plain, check_takes
+from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.machine.commands import PutJob
+from replidict.operations.arguments import check_has_run, check_plain, check_takes, warn_caller
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Latch, in_node_thread
 from replidict.schedules.due_times import DueTimes
 from replidict.schedules.loop import ScheduleLoop
+
+logger = Logger(__name__)
+
+_opened: WeakValueDictionary[tuple[int, str, str], BaseSchedule] = WeakValueDictionary()
+"""An open schedule for each name, by the id of its dict's copy, the prefix of its queue, and the name."""
 
 USE_AIO = "use `d.aio.queue(...).schedule(...)`"
 
@@ -23,9 +31,9 @@ class BaseSchedule(Unpicklable):
 
     _instead = "call schedule() there"
 
-    def __init__(self, core: DictCore[Any, Any], prefix: str, name: str, value: object, times: DueTimes) -> None:
+    def __init__(self, core: DictCore[Any, Any], job: PutJob, name: str, value: object, times: DueTimes) -> None:
         """Raises `ValueError`, `TypeError` or `EncodingError` for invalid arguments."""
-        self._loop = ScheduleLoop(core.copy, core.codec.codec, core.options, core.timeout, prefix, name, times)
+        self._loop = ScheduleLoop(core.copy, core.codec.codec, core.options, core.timeout, job, name, times)
         self._name, self._when, self._process, self._timeout = name, times.text, os.getpid(), core.timeout
         self._encode: Callable[[Any], bytes]
         self._make: Callable[[datetime], Any]
@@ -35,6 +43,25 @@ class BaseSchedule(Unpicklable):
         else:
             data = core.codec.encode(value)
             self._make, self._encode = lambda due: data, bytes
+        self._identity = id(core.copy), job.prefix, name
+        self._puts = job, value if callable(value) else data
+
+    def _open_loop(self, waiter: Waiter) -> Steps[None]:
+        """Write the record, and warn if the name is already open for another job."""
+        other = _opened.get(self._identity)
+        if other is None or other.next_run is None:
+            _opened[self._identity] = self
+        elif other._puts != self._puts:
+            warn_caller(
+                f"{self._loop.label} is already open with another value or other options, and each due time puts the "
+                "job of only one of them. Give each schedule its own name, or close the earlier one first"
+            )
+        try:
+            yield from self._loop.open(waiter)
+        except BaseException:
+            self._loop.stopping = True
+            raise
+        logger.info("%s has started, and is next due at %s", self._loop.label, self.next_run)
 
     @property
     def next_run(self) -> datetime | None:
@@ -57,11 +84,11 @@ class Schedule(BaseSchedule):
         03:00:00+00:00
     """
 
-    def __init__(self, core: DictCore[Any, Any], prefix: str, name: str, value: object, times: DueTimes) -> None:
+    def __init__(self, core: DictCore[Any, Any], job: PutJob, name: str, value: object, times: DueTimes) -> None:
         if callable(value):
             check_plain(value, "schedule", USE_AIO)
-        super().__init__(core, prefix, name, value, times)
-        core.run(self._loop.open)
+        super().__init__(core, job, name, value, times)
+        core.run(self._open_loop)
         self._core: object = core  # keeps the dict open until the schedule has ended
         self._waiter, self._ended = ThreadWaiter(core.copy), Latch()
         self._thread = threading.Thread(target=self._run, name=f"schedule {name}", daemon=True)

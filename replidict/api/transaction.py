@@ -43,6 +43,7 @@ from replidict.operations.read_set import ReadSet
 from replidict.operations.remote_read_set import RemoteReadSet
 from replidict.operations.value_codec import Typing, ValueCodec
 from replidict.options import Seconds
+from replidict.schedules.listing import page_without_records, without_records
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -442,7 +443,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """Return the content of the dict, including the transaction's own writes. The result maps each key, in the
         dict's order, to an object whose `value` is the encoded value."""
         self._state.check_open()
-        return self._keyspace.own_part(self._own.over(self._reads.everything(self._prefix)))
+        items = self._keyspace.own_part(self._own.over(self._reads.everything(self._prefix)))
+        return without_records(self._codec, items)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -550,6 +552,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         self._state.check_open()
         check_page(prefix, after, limit)
+        page = page_without_records(self._codec, partial(self._page, prefix, after, reverse), limit)
+        return [(key, self._codec.decode(key, item.value)) for key, item in page]
+
+    def _page(self, prefix: str, after: str | None, reverse: bool, limit: int | None) -> list[tuple[str, Any]]:
         keyspace = self._keyspace
         prefix, after = keyspace.full_prefix(prefix), None if after is None else keyspace.full_key(after)
 
@@ -567,7 +573,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
         page = keyspace.own_part({key: found[key] for key in sorted(found, reverse=reverse)[:limit]})
-        return [(key, self._codec.decode(key, item.value)) for key, item in page.items()]
+        return list(page.items())
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -594,10 +600,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         data, full_key = self._codec.encode(value, key), self._keyspace.full_key(key) if self._prefix else key
         encoded = self._reads.encoded(full_key)
         if self._codec.keeps_unknown:
-            data = self._codec.over(self._value_of(key), data, key)
+            data = self._codec.over(self._value_of(key), data, key, value)
         elif self._codec.warns_of_unknown:  # a warning must not cause a conflict, so this is not recorded as a read
             own = self._own.get(full_key)
-            self._codec.over(self._keyspace.peek(key) if own is None else own.value, data, key)
+            self._codec.over(self._keyspace.peek(key) if own is None else own.value, data, key, value)
         self._write(full_key, modifiers.storing(encoded, data), data)
 
     def _write(self, full_key: Hashable, operation: Store, data: bytes) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
@@ -35,6 +35,7 @@ from replidict.operations.arguments import number_of, seconds_of
 from replidict.operations.keyspace import Keyspace
 from replidict.options import Seconds
 from replidict.runtime.threads import Call, in_node_thread
+from replidict.schedules.listing import is_hidden
 
 # -- watched changes --------------------------------------------------------------------------------------------------
 #
@@ -223,6 +224,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 if not resync:
                     raise
                 self.wants_state, self._read_up_to = True, after
+        self._codec = core.codec
         self.cursor = self._copy.cursor(interest, wake)
 
     @property
@@ -237,11 +239,15 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None
+        changes: Sequence[KeyChange] = ()
         if self._state is None and not self.wants_state:
             try:
                 if self._reached is not None:
                     raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
                 found = self.cursor.read()
+                while found is not None and found.changes and not (changes := self._shown(found.changes)):
+                    self.cursor.passed(found)
+                    found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
                     raise
@@ -251,7 +257,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if found is None:
             return None
         try:
-            change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, found.changes)))
+            change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, changes)))
         except DecodingError:
             if not self._resync:
                 raise
@@ -362,6 +368,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._awaits_data = False
         self._wake()
 
+    def _shown(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
+        """Return the changes without those to the records of schedules, if the view has a type."""
+        if self._codec.converter is None:
+            return changes
+        decode = self._keyspace.decode
+        return [each for each in changes if not is_hidden(self._codec, decode(each.key), each.value or each.previous)]
+
     def _event(self, change: KeyChange) -> Event[K, V]:
         assert change.kind != "clear", "the history does not keep it"
         decoded = self._keyspace.decode(change.key)
@@ -386,6 +399,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         for where, item in items:
             if self._interest.covers(where):
                 key = self._keyspace.decode(item.key)
+                if is_hidden(self._codec, key, item.value):
+                    continue
                 try:
                     events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
                 except DecodingError:

@@ -13,25 +13,34 @@ Rules:
    may run on for long, so the supervisor withdraws a request that its slot has left unused for `AHEAD_FOR` seconds.
 6. Once the handler has returned, the write that finishes the job has no timeout. During an outage it stays queued,
    ahead of any write that gives the job back. So the job runs again only if its lease has expired by then.
+7. Whatever a job's code raises, even `SystemExit`, only ends that attempt, unless a signal handler has raised it.
+8. The supervisor enforces the time limit too, so that it holds during an outage. It gives the job back, and cancels the
+   handler if that is a task. A handler that still runs `STUCK_AFTER` seconds later is reported.
 """
 
 from __future__ import annotations
 
+import os
 import signal
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 from math import inf
 from subprocess import CalledProcessError
+from traceback import format_stack
 from typing import Any, Protocol, Self
+
+from typing_extensions import override
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
-from replidict.copy.jobs import UNTRIED, JobRequest, JobSpec
+from replidict.copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
 from replidict.copy.locks import ASKED, LockRequest
 from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
 from replidict.errors import (
@@ -45,11 +54,12 @@ from replidict.errors import (
     brief,
 )
 from replidict.machine.access.rights import Touch
+from replidict.machine.queues import OUT_OF_TIME
 from replidict.operations.arguments import check_plain, check_runs, check_takes, number_of, seconds_of
 from replidict.options import Seconds
-from replidict.runtime.logging_thread import Logger
-from replidict.runtime.stop_signals import on_stop_signal
-from replidict.runtime.threads import Latch, await_exit, in_node_thread
+from replidict.runtime.logging_thread import INTERVAL, Logger
+from replidict.runtime.stop_signals import StopRequests, is_from_signal, on_stop_signal
+from replidict.runtime.threads import Latch, await_exit, clock, in_node_thread
 
 logger = Logger(__name__)
 
@@ -66,6 +76,13 @@ that thread for a signal that the system has delivered to another one."""
 SIGNAL_LAG = 0.5
 """If a signal has killed a handler's child process, the main thread gets this many seconds to handle that signal."""
 
+COPY_LAG = 0.25
+"""`work` keeps its signal handlers for this many seconds after a signal. Otherwise a launcher's copy of the signal
+would kill an idle worker's process while it cleans up."""
+
+STUCK_AFTER = 1.0
+"""How long a handler may take to end after its time limit, in seconds (rule 8)."""
+
 AHEAD_FOR = 0.1
 """How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
 
@@ -73,6 +90,11 @@ FOR_EVER = 30 * 86_400.0
 """A timeout that outlasts an outage, in seconds (rule 6). Windows can't wait for much longer."""
 
 STOPPED = "its worker was stopped, and has given it back"
+
+EXIT_HINT = (
+    ", because its handler has called sys.exit(). To finish a job, return instead. If the handler calls a click "
+    "command, pass standalone_mode=False"
+)
 
 USE_ASYNCIO = "take the queue from `d.aio`, whose workers await their handler"
 
@@ -96,6 +118,18 @@ class JobSource(Protocol):
     def _job(self, held: Held, before_done: BeforeDone) -> Any: ...
 
 
+class TimedCall:
+    """A running call of the handler, for a job with a time limit (rule 8)."""
+
+    def __init__(self, held: Held, number: int, deadline: float) -> None:
+        self.held = held
+        self.number = number
+        self.deadline = deadline
+        """When the call becomes overdue or, after that, stuck."""
+        self.thread = threading.get_ident()
+        self.is_overdue = self.is_stuck = False
+
+
 class Slot:
     """The state of one thread or task that runs jobs."""
 
@@ -108,6 +142,7 @@ class Slot:
         the request from this list owns it."""
         self.returned = False
         """Whether the handler of the running job has returned."""
+        self.call: TimedCall | None = None
         self.abandoned = False
         """Set when the job has outlasted the grace period."""
         self.over = False
@@ -138,11 +173,28 @@ class BaseWorker(Unpicklable):
         self._core.copy.check_access(Touch("entries", self._name))
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
-        self._stopping = self._hurried = self._signalled = False
+        self._stopping = self._hurried = False
         self._watching = False  # whether the supervisor looks for unused requests (rule 5)
         self._ended = Latch()
-        self.error: BaseException | None = None
-        """The error that has ended this worker, or None. Errors of single jobs are only logged."""
+        self._error: BaseException | None = None
+        self._stop_requests = StopRequests()
+        self._process = os.getpid()
+        self._has_finished_job = False
+        self._warned_at: float | None = None  # when the worker has last logged that it gets no jobs, until it gets one
+
+    @property
+    def error(self) -> BaseException | None:
+        """Why this worker can't run jobs, or None if it is healthy. Errors of single jobs are only logged.
+
+        This is the error that has ended the worker, or a `TimeoutError` for as long as all its handlers are still
+        running after their `time_limit`.
+        """
+        if self._error is None and all((call := slot.call) and call.is_stuck for slot in self._slots):
+            return TimeoutError(
+                f"the worker of {self._name!r} takes no jobs, because all its {len(self._slots)} handler(s) are still "
+                "running after their time_limit. Restart the process, and give the calls in the handler a timeout"
+            )
+        return self._error
 
     # -- any thread or signal handler ---------------------------------------------------------------------------------
 
@@ -159,9 +211,16 @@ class BaseWorker(Unpicklable):
         self._begin_stop()
 
     def _interrupt(self) -> None:
-        """Begin to stop, or end the grace period if the worker is already stopping."""
-        self._hurried, self._signalled = self._stopping, True
+        """Begin to stop or, if this is a second request to do so, end the grace period."""
+        if self._stop_requests.note():
+            self._hurried = True
         self._begin_stop()
+
+    @property
+    def _until_copy_arrives(self) -> float:
+        """How many more seconds `work` keeps its signal handlers (see `COPY_LAG`)."""
+        first = self._stop_requests.first
+        return 0.0 if first is None else max(first + COPY_LAG - clock(), 0.0)
 
     # -- slots --------------------------------------------------------------------------------------------------------
 
@@ -191,31 +250,62 @@ class BaseWorker(Unpicklable):
                 with suppress(IndexError):
                     ahead = slot.ahead.pop()
                 slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
-                if not self._stopping:
-                    return self._queue._job(held, partial(self._before_done, slot, held))
+                if self._warned_at is not None:
+                    self._warned_at = None
+                    logger.info("the worker of %r gets jobs again", self._name)
+                if not self._stopping and (job := self._decode(slot, held)) is not None:
+                    return job
                 withdraw(held)
-            except DecodingError as error:
-                logger.error("the worker of %r can't decode a job: %s", self._name, error)
             except (NotCommitted, TimeoutError, EncodingError) as error:
                 if waiter.copy.failure is not None or isinstance(error, SecurityError | ClosedError):
                     raise
-                logger.warning("the worker of %r got no job, and tries again in %g s: %s", self._name, pause, error)
+                self._log_outage(error)
                 yield from Pending(waiter).wait(pause)
                 pause = min(2 * pause, LONGEST_PAUSE)
             slot.held = None
             if self._stopping:
                 return None
 
+    def _decode(self, slot: Slot, held: Held) -> Any:
+        """Return the job that a slot has taken, or None if it can't be decoded and was given back."""
+        try:
+            return self._queue._job(held, partial(self._before_done, slot, held))
+        except DecodingError as error:
+            logger.error("the worker of %r can't decode a job: %s", self._name, error)
+        except BaseException as error:
+            if not self._only_ends_attempt(error):
+                raise
+            logger.exception("the worker of %r can't decode a job", self._name)
+        return None
+
+    def _only_ends_attempt(self, error: BaseException) -> bool:
+        """Whether the worker goes on after this error of a job (rule 7). A child that the handler has forked never
+        does."""
+        return self._process == os.getpid() and not is_from_signal(error)
+
+    def _log_outage(self, error: Exception) -> None:
+        """Log that a request for a job has failed, once a minute for all slots together."""
+        now, last = self._core.copy.clock(), self._warned_at
+        if last is None or now - last >= INTERVAL:
+            self._warned_at = now
+            logger.warning("the worker of %r got no job, and tries again until it gets one: %s", self._name, error)
+
     @contextmanager
-    def _handling(self, slot: Slot) -> Iterator[None]:
+    def _handling(self, slot: Slot, job: Any) -> Iterator[None]:
         """The context of a handler. An error after a signal uses no attempt: systemd and Ctrl-C also signal the
         programs that the handler has started."""
+        if (limit_ms := self._queue._spec.limit_ms) and slot.held is not None:
+            slot.call = TimedCall(slot.held, job.number, self._core.copy.clock() + limit_ms / 1000)
         try:
             yield
-        except Exception:
-            if self._signalled:
+        except BaseException as error:
+            if self._stop_requests.first is not None or is_from_signal(error):
                 self._give_back(slot)
             raise
+        finally:
+            if slot.call is not None and slot.call.is_stuck:
+                logger.info("the handler of job %d of %r has ended, long after its time_limit", job.number, self._name)
+            slot.call = None
 
     def _handled(self, slot: Slot, result: object, instead: str) -> None:
         """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
@@ -224,7 +314,7 @@ class BaseWorker(Unpicklable):
             if iscoroutine(result):
                 result.close()
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
-        slot.returned = True
+        slot.returned = self._has_finished_job = True
         self._ask_ahead(slot)
 
     def _ask_ahead(self, slot: Slot) -> bool:
@@ -251,22 +341,24 @@ class BaseWorker(Unpicklable):
         return FOR_EVER if slot.returned else None
 
     def _refuse(self, slot: Slot, why: str) -> TypeError:
-        """End the worker because its handler is of the wrong kind. Otherwise it would use up the attempts of all jobs.
-        Returns the error to raise."""
+        """Return the error for a handler of the wrong kind. Unless the handler has worked for another job, end the
+        worker, because it would use up the attempts of all jobs."""
         error = TypeError(why)
-        self._give_back(slot)
-        self._fail(error)
+        if not self._has_finished_job:
+            self._give_back(slot)
+            self._fail(error)
         return error
 
     def _log_failure(self, slot: Slot, job: Any, error: BaseException) -> None:
         """Log the error that a job's `with` block has just raised."""
-        if error is not self.error and not (slot.abandoned and isinstance(error, LeaseLost | ClosedError)):
-            logger.exception("attempt %d at job %d of %r has failed", job.attempts, job.number, self._name)
+        if error is not self._error and not (slot.abandoned and isinstance(error, LeaseLost | ClosedError)):
+            hint = EXIT_HINT if isinstance(error, SystemExit) else ""
+            logger.exception("attempt %d at job %d of %r has failed%s", job.attempts, job.number, self._name, hint)
 
     def _fail(self, error: BaseException) -> None:
         """End the worker because of an error that would not go away."""
-        if self.error is None and not (self._stopping and isinstance(error, ClosedError)):
-            self.error = error
+        if self._error is None and not (self._stopping and isinstance(error, ClosedError)):
+            self._error = error
             if threading.main_thread().is_alive():  # otherwise the program has ended, which closes the dict
                 logger.error("the worker of %r has ended: %s: %s", self._name, type(error).__name__, error)
         self._begin_stop()
@@ -302,14 +394,62 @@ class BaseWorker(Unpicklable):
 
     def _until_grace_ends(self) -> Steps[None]:
         """Wait until the worker is stopping, and its jobs have ended or have had their grace period."""
+        logger.info("the worker of %r has started, and runs up to %d job(s) at a time", self._name, len(self._slots))
         while not self._stopping:
             if self._watching:
                 yield from self._drop_unused()
             else:
-                yield None
+                yield self._enforce_time_limit()
         for slot in self._slots:
             self._drop_ahead(slot)
-        yield from self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace)
+        if running := sum(slot.held is not None for slot in self._slots):
+            logger.info(
+                "the worker of %r is stopping, and waits up to %g s for %d job(s)", self._name, self._grace, running
+            )
+        for left in self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace):
+            yield min(left or 0.0, self._enforce_time_limit() or inf)
+
+    def _enforce_time_limit(self) -> float | None:
+        """End the jobs that have run out of time, and report handlers that run on (rule 8). Returns the seconds until
+        the next check, or None if the queue has no time limit."""
+        if not (limit_ms := self._queue._spec.limit_ms):
+            return None
+        now = self._core.copy.clock()
+        pause = min(limit_ms / 1000, STUCK_AFTER)  # no job that begins during the pause is overdue before its end
+        for slot in self._slots:
+            if (call := slot.call) is None or call.is_stuck:
+                continue
+            if now < call.deadline:
+                pause = min(pause, call.deadline - now)
+            elif call.is_overdue:
+                self._report_stuck(call)
+            else:
+                call.is_overdue = True
+                call.deadline = now + STUCK_AFTER
+                self._time_out(slot, call)
+        return pause
+
+    def _time_out(self, slot: Slot, call: TimedCall) -> None:
+        """Give back a job that has run out of time, unless the cluster has taken it or the handler is ending it."""
+        request = call.held._request
+        assert isinstance(request, JobRequest)
+        ending = request.ending(Ending(error=OUT_OF_TIME))
+        if not request.finishing and self._core.copy.locks.take_back(request, ending, OUT_OF_TIME):
+            logger.warning("job %d of %r was given back, because %s", call.number, self._name, OUT_OF_TIME)
+
+    def _report_stuck(self, call: TimedCall) -> None:
+        logger.warning(
+            "the handler of job %d of %r is still running after its time_limit, so the worker runs one job fewer at a "
+            "time until it ends. %s",
+            call.number, self._name, self._describe_stuck(call),
+        )  # fmt: skip
+        call.is_stuck = True
+        if (error := self.error) is not self._error:
+            logger.error("%s", error)
+
+    def _describe_stuck(self, call: TimedCall) -> str:
+        """Say why a handler has not ended."""
+        raise NotImplementedError
 
     def _drop_unused(self) -> Steps[None]:
         """Withdraw the requests that have been answered, and that their slots don't use in time (rule 5)."""
@@ -325,7 +465,9 @@ class BaseWorker(Unpicklable):
         """Give back the jobs that are still running. Returns whether there were any."""
         count = sum(map(self._give_back, self._slots))
         if count:
-            logger.warning("the worker of %r has stopped, and gives back %d unfinished job(s)", self._name, count)
+            logger.warning(
+                "the worker of %r gives back %d unfinished job(s), because it is stopping", self._name, count
+            )
         return bool(count)
 
     def _settle(self, had_jobs: bool) -> Steps[None]:
@@ -344,6 +486,10 @@ class BaseWorker(Unpicklable):
                 self._name,
             )
 
+    def _note_end(self) -> None:
+        logger.info("the worker of %r has stopped", self._name)
+        self._ended.set()
+
     def _until(self, condition: Callable[[], bool], seconds: float) -> Steps[None]:
         clock = self._core.copy.clock
         deadline = clock() + seconds
@@ -360,10 +506,7 @@ class Worker(BaseWorker):
 
     The worker runs until `stop` is called, or its `with` block ends. It outlasts failing jobs, outages and failovers.
     It ends by itself only if it can't go on, for instance because the dict was closed or its token was revoked. That
-    error is logged, and stored in `error`.
-
-    Attributes:
-        error: The error that has ended this worker, or None. Errors of single jobs are only logged.
+    error is logged, and stored in `error`, which is what a health check should look at.
 
     Example:
         >>> worker = d.queue("mails/").worker(print)
@@ -381,7 +524,9 @@ class Worker(BaseWorker):
         """Stop taking jobs, and wait up to `grace` seconds for those that are running.
 
         Jobs that are still running then are given back without using up an attempt, and their `job.lost` is set. Their
-        threads run on, but don't keep the program from exiting. Ctrl-C ends the grace period early.
+        threads run on, but don't keep the program from exiting. A handler's own `ThreadPoolExecutor` does, because
+        Python waits for its tasks. Ctrl-C ends the grace period early. Giving jobs back needs a majority, so during an
+        outage, the call can take the dict's timeout longer than `grace`.
 
         Thread-safe and idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the
         background.
@@ -416,8 +561,9 @@ class Worker(BaseWorker):
         """Run until a signal arrives. Raises the error that has ended the worker, if any."""
         with on_stop_signal(self._interrupt), self:
             self._start()._await_end()
-        if self.error is not None:
-            raise self.error
+            time.sleep(self._until_copy_arrives)
+        if self._error is not None:
+            raise self._error
 
     def _await_end(self) -> None:
         while not self._ended.wait(SIGNAL_POLL):
@@ -437,7 +583,7 @@ class Worker(BaseWorker):
             waiter.run(self._until_grace_ends())
             waiter.run(self._settle(self._abandon()))
         finally:
-            self._ended.set()
+            self._note_end()
 
     def _run(self, slot: Slot) -> None:
         waiter = slot.waiter
@@ -445,17 +591,19 @@ class Worker(BaseWorker):
         running_in.set(self)
         try:
             while (job := waiter.run(self._next(slot))) is not None:
-                self._run_job(slot, job)
-        except BaseException as error:  # noqa: BLE001 -- `work` raises it, including a handler's SystemExit
+                copy_context().run(self._run_job, slot, job)
+        except BaseException as error:  # noqa: BLE001 -- `work` raises it
             self._fail(error)
         finally:
             self._leave(slot)
 
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
-            with job, self._handling(slot):
+            with job, self._handling(slot, job):
                 self._handled(slot, self._call(slot, job), USE_ASYNCIO)
-        except Exception as error:  # noqa: BLE001 -- it is logged
+        except BaseException as error:
+            if not self._only_ends_attempt(error):
+                raise
             self._log_failure(slot, job, error)
 
     def _call(self, slot: Slot, job: object) -> object:
@@ -466,3 +614,9 @@ class Worker(BaseWorker):
                 assert isinstance(slot.waiter, ThreadWaiter)
                 slot.waiter.run(self._until(lambda: self._stopping, SIGNAL_LAG))
             raise
+
+    @override
+    def _describe_stuck(self, call: TimedCall) -> str:
+        frame = sys._current_frames().get(call.thread)
+        stack = "" if frame is None else "".join(format_stack(frame))
+        return f"Python can't interrupt its thread, which is here:\n{stack}".rstrip()

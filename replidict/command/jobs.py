@@ -6,9 +6,18 @@ from typing import Literal, get_args
 
 import click
 
+from replidict.api.queues import JobCounts
 from replidict.client import Client
 from replidict.command.literals import for_scripts, hint_at_prefix, shown, utf8
-from replidict.command.options import as_json_option, asking
+from replidict.command.lock import connect_without_copy
+from replidict.command.options import (
+    Protection,
+    as_json_option,
+    connector,
+    node_options,
+    nodes_of,
+    unknown_if_interrupted,
+)
 from replidict.command.output import Failure, print_json, print_result, print_table, shortened
 from replidict.errors import EncodingError, brief
 from replidict.machine.codec import LABEL, decode
@@ -24,7 +33,7 @@ NUMBER = click.IntRange(0, NUMBER_MAX)
 
 
 @click.command()
-@click.argument("prefix", type=utf8)
+@click.argument("prefix", type=utf8, required=False)
 @click.option(
     "--state", type=click.Choice(get_args(JobState)), metavar="STATE",
     help="Only waiting, delayed, running or failed jobs.",
@@ -32,26 +41,48 @@ NUMBER = click.IntRange(0, NUMBER_MAX)
 @click.option("--retry", type=NUMBER, metavar="NUMBER", help="Make this failed job wait again.")
 @click.option("--cancel", type=NUMBER, metavar="NUMBER", help="Remove this job.")
 @as_json_option
-@asking
+@node_options
 def jobs(
-    client: Client, prefix: str, state: JobState | None, retry: int | None, cancel: int | None, as_json: bool
+    prefix: str | None,
+    state: JobState | None,
+    retry: int | None,
+    cancel: int | None,
+    as_json: bool,
+    node: str,
+    timeout: float,
+    protection: Protection,
 ) -> None:
     """List, retry or cancel the jobs of a queue.
 
-    PREFIX is the prefix of the queue, such as mail/. The list ends with the queue's schedules. If there is no job to
-    retry or cancel, the exit status is 1.
+    PREFIX is the prefix of the queue, such as mail/. The list ends with the queue's schedules. Without PREFIX, all
+    queues are listed. If there is no job to retry or cancel, the exit status is 1.
     """
+    if prefix is None:
+        if (state, retry, cancel) != (None, None, None):
+            raise click.UsageError("--state, --retry and --cancel need the PREFIX of a queue")
+        with connect_without_copy(nodes_of(node), timeout, protection) as d:
+            d.barrier()
+            _print_queues(d.queues(), as_json)
+        return
     if not 0 < len(prefix) <= PREFIX_MAX:
         raise click.UsageError(f"PREFIX must have 1 to {PREFIX_MAX} characters")
     if sum(option is not None for option in (state, retry, cancel)) > 1:
         raise click.UsageError("give only one of --state, --retry and --cancel")
     hint_at_prefix(prefix, prefix.rstrip("*"))
-    if retry is not None:
-        _change(client, prefix, retry, "retry", as_json)
-    elif cancel is not None:
-        _change(client, prefix, cancel, "cancel", as_json)
+    with connector(node, timeout, protection)() as client, unknown_if_interrupted(client):
+        if retry is not None:
+            _change(client, prefix, retry, "retry", as_json)
+        elif cancel is not None:
+            _change(client, prefix, cancel, "cancel", as_json)
+        else:
+            _list(client, prefix, state, as_json)
+
+
+def _print_queues(queues: dict[str, JobCounts], as_json: bool) -> None:
+    if as_json:
+        print_json({"queues": [{"prefix": prefix, **counts._asdict()} for prefix, counts in queues.items()]})
     else:
-        _list(client, prefix, state, as_json)
+        print_table(["queue", *JobCounts._fields], [(_text(prefix), *counts) for prefix, counts in queues.items()])
 
 
 def _change(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:

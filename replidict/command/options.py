@@ -242,6 +242,23 @@ def nodes_of(option: str) -> list[str]:
     return [member_of(each.strip()) for each in option.split(",") if each.strip()] or [member_of(option)]
 
 
+def connector(node: str, timeout: float, protection: Protection) -> Callable[..., Client]:
+    """Return the function `connect` of `reaching` for these connection options."""
+    nodes = nodes_of(node)
+    exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
+    security = security_for((exposed or nodes)[0], **protection)
+
+    def connect(to: str | None = None) -> Client:
+        nonlocal security
+        if to is not None and security.tls is not None:
+            # Reload the certificates: they may have been replaced during a long `watch`. Don't use
+            # `read_certificates`, which requires a node name that a client certificate may lack.
+            security = replace(security)
+        return first_current(nodes if to is None else [to], security, timeout)
+
+    return connect
+
+
 def reaching(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command. The command receives a function as its argument `connect`:
     `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
@@ -249,19 +266,7 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
     @node_options
     @functools.wraps(command)
     def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
-        nodes = nodes_of(node)
-        exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
-        security = security_for((exposed or nodes)[0], **protection)
-
-        def connect(to: str | None = None) -> Client:
-            nonlocal security
-            if to is not None and security.tls is not None:
-                # Reload the certificates: they may have been replaced during a long `watch`. Don't use
-                # `read_certificates`, which requires a node name that a client certificate may lack.
-                security = replace(security)
-            return first_current(nodes if to is None else [to], security, timeout)
-
-        command(connect=connect, **rest)
+        command(connect=connector(node, timeout, protection), **rest)
 
     return wrapped
 

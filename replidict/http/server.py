@@ -27,6 +27,7 @@ from replidict.http.shutdown import FORCED, ShutdownDeadline
 from replidict.options import Options
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import listen_alone, usable_host
+from replidict.runtime.stop_signals import StopRequests
 from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
@@ -267,6 +268,7 @@ class _Signals:
         self._name = name
         self._opened: tuple[ReplicatedDict[Any, Any], HttpServer] | None = None
         self._renewed = False
+        self._requests = StopRequests()
         for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
         if sys.platform != "win32":
@@ -288,8 +290,10 @@ class _Signals:
     def _stop(self, *_: object) -> None:
         if self._opened is None:
             raise _StoppedEarly
-        notify("STOPPING=1", "STATUS=Finishing requests in progress")
-        self._opened[1].stop()
+        is_first = self._requests.first is None
+        if self._requests.note() or is_first:
+            notify("STOPPING=1", "STATUS=Finishing requests in progress")
+            self._opened[1].stop()
 
     def _read_certificates(self, *_: object) -> None:
         if self._opened is None:

@@ -223,6 +223,11 @@ class Keyspace:
             return self.map.count()
         return self.ask(Find([]) if self._copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
 
+    def queue_prefixes(self) -> list[str]:
+        """Return the prefixes of the queues in this keyspace. A partial copy knows of none."""
+        queues = list(self.machine.coordination.queues.indexes)
+        return [each.removeprefix(self.prefix) for each in queues if each.startswith(self.prefix)]
+
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
         return self.map.copy() if self.lists(self.prefix) else self.fetch_all(values=values)[1]

@@ -255,8 +255,13 @@ class Operations(Generic[K, V]):
     def __init__(self, copy: DictCopy, keyspace: Keyspace, values: ValueCodec) -> None:
         self._copy, self._keyspace, self._values, self._options = copy, keyspace, values, keyspace.options
 
-    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
-        return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
+    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
+        """Encode pairs. If `_store_over` needs the values, also return them, by the id of their encoded form."""
+        pairs = self._keyspace.full_pairs(pairs)
+        if not self._values.keeps_unknown:
+            return self._values.encode_pairs(pairs), {}
+        encoded = self._values.encode_pairs(pairs := list(pairs))
+        return encoded, {id(data): value for (_, data), (_, value) in zip(encoded, pairs, strict=True)}
 
     def _find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
         return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
@@ -272,7 +277,7 @@ class Operations(Generic[K, V]):
         else this copy."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
         if self._values.converter is not None:
-            data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key)
+            data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key, value)
         operation: cmd.Operation = cmd.Put(encoded, data)
         if modifiers.keep_ttl:
             operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
@@ -285,13 +290,16 @@ class Operations(Generic[K, V]):
         if not self._values.keeps_unknown:
             return waiter.write(self.put(key, value, modifiers), seconds)
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
-        return self._set_over(waiter, key, encoded, data, lambda _: True, modifiers, seconds)
+        return self._set_over(waiter, key, value, encoded, data, lambda _: True, modifiers, seconds)
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
         operation = modifiers.on(cmd.Add(encoded, data))
-        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+        is_stored = (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+        if is_stored:
+            self._values.over(None, data, key, value)  # for its warning
+        return is_stored
 
     def compare_and_set(
         self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
@@ -318,7 +326,9 @@ class Operations(Generic[K, V]):
         def is_expected(item: Item | None) -> bool:
             return item is not None and self._equal(key, item, old)
 
-        return (yield from self._set_over(waiter, key, encoded, data, is_expected, modifiers, seconds)) is not None
+        return (
+            yield from self._set_over(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
+        ) is not None
 
     def _check_codec(self, key: K, item: Item | None) -> None:
         """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
@@ -362,18 +372,21 @@ class Operations(Generic[K, V]):
         if revision is not None and self._values.keeps_unknown:
             return (
                 yield from self._set_over(
-                    waiter, key, encoded, data, lambda item: _revision_in(item) == revision, modifiers, seconds
+                    waiter, key, value, encoded, data, lambda item: _revision_in(item) == revision, modifiers, seconds
                 )
             )
         if revision is not None and self._values.warns_of_unknown:
-            self._values.over(self._keyspace.peek(key), data, key)
+            self._values.over(self._keyspace.peek(key), data, key, value)
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
+        if revision is None and isinstance(result, int):
+            self._values.over(None, data, key, value)  # for its warning
         return result if isinstance(result, int) else None
 
     def _set_over(
         self,
         waiter: Waiter,
         key: K,
+        value: V,
         encoded: bytes,
         data: bytes,
         wanted: Callable[[Item | None], bool],
@@ -387,7 +400,7 @@ class Operations(Generic[K, V]):
             item = yield from self._find(waiter, encoded, seconds)
             if not wanted(item):
                 return None, None
-            merged = self._values.over(None if item is None else item.value, data, key)
+            merged = self._values.over(None if item is None else item.value, data, key, value)
             return modifiers.if_at(encoded, _revision_in(item), merged), None
 
         # Unlike `NOTHING`, this fails if the lock or the lease is lost.
@@ -464,7 +477,10 @@ class Operations(Generic[K, V]):
         size = len(encoded) + max(len(data), self._size_of(key))
         found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
         assert isinstance(found, bytes)
-        return fresh if found == data else self._values.decode(key, found)
+        if found != data:
+            return self._values.decode(key, found)
+        self._values.over(None, data, key, default)  # for its warning
+        return fresh
 
     def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Remove all keys."""
@@ -473,15 +489,17 @@ class Operations(Generic[K, V]):
 
     def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
-        encoded = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
-        return (yield from self._store(waiter, encoded, PLAIN, seconds)) if encoded else 0
+        encoded, given = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
+        return (yield from self._store(waiter, encoded, given, PLAIN, seconds)) if encoded else 0
 
     def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
         values."""
-        return (yield from self._store(waiter, self._pairs(pairs_of(pairs)), modifiers, seconds))
+        return (yield from self._store(waiter, *self._pairs(pairs_of(pairs)), modifiers, seconds))
 
-    def _store(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[int]:
+    def _store(
+        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+    ) -> Steps[int]:
         def prepare(part: Pairs, size: int) -> Prepared:
             if part and modifiers is PLAIN:
                 return Prepared(cmd.Update(part), size)
@@ -490,14 +508,16 @@ class Operations(Generic[K, V]):
 
         def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
             if self._values.keeps_unknown:
-                return self._store_over(waiter, part, modifiers, left)
+                return self._store_over(waiter, part, values, modifiers, left)
             return waiter.write(prepare(part, size), left)
 
         more = 0 if modifiers is PLAIN and not self._values.keeps_unknown else EXPIRING_BYTES
         results = yield from self._in_turn(pairs, more, write, seconds, "stored")
         return results[-1]  # type: ignore[return-value]  # the results are revisions
 
-    def _store_over(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[cmd.Result]:
+    def _store_over(
+        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+    ) -> Steps[cmd.Result]:
         """Store values as one command, and keep the unknown fields of the values that they replace."""
 
         def look() -> Steps[tuple[Prepared, None]]:
@@ -505,7 +525,7 @@ class Operations(Generic[K, V]):
             checks, writes, size = [], list[cmd.Write](), 0
             for encoded, data in pairs:
                 item, key = items.get(canonical_key(encoded)), self._keyspace.decode(encoded)
-                merged = self._values.over(None if item is None else item.value, data, key)
+                merged = self._values.over(None if item is None else item.value, data, key, values[id(data)])
                 checks.append((encoded, _revision_in(item)))
                 writes.append(modifiers.storing(encoded, merged))
                 size += 2 * len(encoded) + len(merged) + CHECKED_BYTES + EXPIRING_BYTES

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from typing_extensions import override
 
@@ -18,6 +19,7 @@ from replidict.operations.typed.conversion import Converter, converter_for, guar
 from replidict.operations.typed.differences import differences
 from replidict.operations.typed.other_versions import UNREADABLE, Unknown, adopt_defaults, may_have_more, unknown_fields
 from replidict.operations.typed.plain_data import Mismatch
+from replidict.operations.typed.recent_reads import RecentReads
 from replidict.operations.typed.round_trip import RoundTrips
 from replidict.options import Options
 
@@ -41,10 +43,16 @@ class ValueCodec:
     its transactions, watches, queues and streams."""
 
     def __init__(
-        self, codec: Codec, options: Options, exact: bool | None = None, keep_unknown: bool | None = None
+        self,
+        codec: Codec,
+        options: Options,
+        exact: bool | None = None,
+        keep_unknown: bool | None = None,
+        reads: RecentReads | None = None,
     ) -> None:
         """Without a type, `exact` and `keep_unknown` are only passed on to the views of this view."""
         self.codec, self._options, self._exact, self._keep_unknown = codec, options, exact, keep_unknown
+        self._reads = reads or RecentReads()
         self.keeps_unknown = False
         """Whether a write must store the result of `over`, and only if the key is still unchanged."""
         self.warns_of_unknown = False
@@ -76,8 +84,16 @@ class ValueCodec:
         else:
             converter = self.converter if given.kind is None else converter_for(given.kind)
         if converter is None:
-            return ValueCodec(self.codec, self._options, exact, keep_unknown)
-        return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown)
+            return ValueCodec(self.codec, self._options, exact, keep_unknown, self._reads)
+        if converter.untagged is not None and exact is not False:
+            one, other = (kind.__name__ for kind in converter.untagged)
+            keyspace.warned.once(
+                ("union", converter.untagged),
+                f"type={converter.name} has no tag that tells {one} from {other}. If a later version adds a class to "
+                "that union, this version may read its values as one of the old classes. Give each class a field such "
+                f"as kind: Literal[{one!r}] = {one!r}, or pass exact=False to accept this",
+            )
+        return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown, self._reads)
 
     def for_serving(self) -> ValueCodec:
         """Return a codec without a type, for a process that reads values only to answer clients. Unless the program has
@@ -95,8 +111,8 @@ class ValueCodec:
         """Encode many values and their full keys. An `EncodingError` names the key."""
         return encoded_pairs(pairs, self.codec, self._options)
 
-    def over(self, present: bytes | None, data: bytes, key: object) -> bytes:
-        """Return what to store when the encoded value `data` replaces `present`, which is None if the key is absent.
+    def over(self, present: bytes | None, data: bytes, key: object, value: object) -> bytes:
+        """Return what to store when `value`, encoded as `data`, replaces `present`, which is None for an absent key.
         Raises `EncodingError` if the unknown fields of `present` must be kept, but can't be."""
         return data
 
@@ -124,16 +140,18 @@ class TypedCodec(ValueCodec):
         entries: str,
         exact: bool | None,
         keep_unknown: bool | None,
+        reads: RecentReads,
     ) -> None:
-        super().__init__(codec, keyspace.options, exact, keep_unknown)
+        super().__init__(codec, keyspace.options, exact, keep_unknown, reads)
         self._converter, self._keyspace, self._entries = converter, keyspace, entries
         # Different plain data can be equal values, and a sum may not fit the type. Only this process can tell.
         self.is_faithful = False
         self.converter = converter
         self.keeps_unknown, self.warns_of_unknown = keep_unknown is True, keep_unknown is None
         # These refer to no method, because a reference cycle would keep the state machine in memory after `close`.
-        self.decode = partial(_decode, codec, converter, keyspace)
-        self.decode_quickly = lambda data: converter.load(codec.decode(data))
+        self.decode = partial(_decode, codec, converter, keyspace, reads if keep_unknown else None)
+        self._load: Callable[[bytes], Any] = lambda data: converter.load(codec.decode(data))
+        self.decode_quickly = _needs_key if keep_unknown else self._load
         self._trips = RoundTrips(converter, partial(encoded_value, codec=codec, options=self._options), codec.decode)
 
     def _where(self, key: object) -> str:
@@ -160,7 +178,7 @@ class TypedCodec(ValueCodec):
                 f"{each.described()}. Pass exact=True with type= to store the field's own value or refuse the write, "
                 "or exact=False to accept this",
             )
-        return trip.encoded
+        return self.over(None, trip.encoded, key, value) if key is _NO_KEY else trip.encoded
 
     @override
     def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
@@ -169,13 +187,29 @@ class TypedCodec(ValueCodec):
         for key, value in pairs:
             encoded.append((whole.encode(key), data := codec.encode(value, key)))
             if self.warns_of_unknown:
-                codec.over(whole.peek(key), data, key)
+                codec.over(whole.peek(key), data, key, value)
         return encoded
 
     @override
-    def over(self, present: bytes | None, data: bytes, key: object) -> bytes:
-        if present is None or present == data or self._keep_unknown is False:
+    def over(self, present: bytes | None, data: bytes, key: object, value: object) -> bytes:
+        if self._keep_unknown is False:
             return data
+        if present is not None and present != data:
+            data = self._merge(present, data, key)
+        full_key = key if key is _NO_KEY else self._keyspace.full_key(key)
+        with suppress(DecodingError):  # as in `_merge`
+            for owner, name, source in self._reads.lost(full_key, value, present, data, self.codec.decode):
+                self._keyspace.warned.once(
+                    ("keep_unknown", owner, name),
+                    f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source)} "
+                    f"from which it was read, because {self._converter.name} doesn't know that field. "
+                    "keep_unknown=True keeps it only if you overwrite the record in place. To move or copy the data, "
+                    "use a view with type=Any. To drop the field, write through a view with keep_unknown=False",
+                )
+        return data
+
+    def _merge(self, present: bytes, data: bytes, key: object) -> bytes:
+        """Return `data` with the unknown fields of `present`, or else warn that they are dropped."""
         try:
             stored = self.codec.decode(present)
         except DecodingError:  # overwriting is the way to repair such a value
@@ -219,8 +253,8 @@ class TypedCodec(ValueCodec):
                     f"it is unclear which item of the list has the field {brief(each.name)} now. Keep the items in a "
                     "list and give each a unique id, or, to replace one, remove it and add the new one in two writes"
                 )
-        value = self.decode_quickly(data)
-        unstable = {each.path for each in guarded(differences, value, self.decode_quickly(data))}
+        value = self._load(data)
+        unstable = {each.path for each in guarded(differences, value, self._load(data))}
 
         def changes_value() -> bool:
             found = guarded(differences, value, self._converter.load(deepcopy(plain)))
@@ -244,10 +278,17 @@ class TypedCodec(ValueCodec):
         return bool(left == right) or not differences(left, right)
 
 
-def _decode(codec: Codec, converter: Converter, keyspace: Keyspace, key: object, data: bytes) -> Any:
+def _needs_key(data: bytes) -> NoReturn:
+    """The `decode_quickly` of a view that notes from which key each value was read."""
+    raise LookupError("call decode instead")
+
+
+def _decode(
+    codec: Codec, converter: Converter, keyspace: Keyspace, reads: RecentReads | None, key: object, data: bytes
+) -> Any:
     plain = value_of(codec.decode, key, data)
     try:
-        return converter.load(plain)
+        value = converter.load(plain)
     except Mismatch as error:
         raise DecodingError(
             f"the value of key {brief(keyspace.full_key(key))} does not fit {converter.name}: {error}. Nothing was "
@@ -255,3 +296,6 @@ def _decode(codec: Codec, converter: Converter, keyspace: Keyspace, key: object,
             key,
             without_label(data),
         ) from error
+    if reads is not None:
+        reads.note(keyspace.full_key(key), value, plain, len(data))
+    return value

@@ -7,20 +7,61 @@ Rules:
 2. A signal is reported to all calls, including those in other threads, which can't install a handler themselves.
 3. A signal that is ignored, or whose handler was not installed by Python, is left alone.
 4. A forked child gets the earlier handlers back, so that `Process.terminate` still ends it.
+5. One request to stop may arrive twice: systemd and Ctrl-C signal every process of a group, and a launcher in that
+   group, such as `timeout`, passes its own signal on. `StopRequests` tells such a copy from a second request.
 """
 
 from __future__ import annotations
 
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import pairwise
+from traceback import walk_tb
 from typing import Any
 
 from replidict.runtime.fork_hooks import in_forked_child
+from replidict.runtime.threads import clock
 
+SAME_REQUEST = 1.0
+"""Signals that arrive within this many seconds of the first one are copies of it (rule 5)."""
+
+_SIGNALS = signal.SIGTERM, signal.SIGINT
 _listeners: dict[object, Callable[[], object]] = {}
 _in_main_thread: set[object] = set()
 _earlier: dict[int, Any] = {}
+
+
+class StopRequests:
+    """Tells a second request to stop from a copy of the first one (rule 5)."""
+
+    first: float | None = None
+    """When the first request arrived."""
+
+    def note(self) -> bool:
+        """Note a request, and return whether it is a second one. Signal handlers may call this."""
+        if self.first is None:
+            self.first = clock()
+            return False
+        return clock() - self.first >= SAME_REQUEST
+
+
+def is_from_signal(error: BaseException) -> bool:
+    """Whether a signal handler has raised this error in the code that happened to be running, as one that calls
+    `sys.exit` does. The error is then meant for the whole program."""
+    if isinstance(error, Exception) or threading.current_thread() is not threading.main_thread():
+        return False
+    if isinstance(error, KeyboardInterrupt) and signal.default_int_handler in map(signal.getsignal, _SIGNALS):
+        return True
+    # Python passes a signal handler the frame that it interrupts. The handler may keep that in `*args`.
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return any(
+        argument is caller
+        for caller, frame in pairwise(frames)
+        for value in frame.f_locals.values()
+        for argument in (value if type(value) is tuple else [value])
+    )
 
 
 @contextmanager
@@ -41,7 +82,7 @@ def on_stop_signal(listener: Callable[[], object]) -> Iterator[None]:
 
 
 def _install() -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in _SIGNALS:
         if signal.getsignal(number) not in (None, signal.SIG_IGN):
             earlier = signal.signal(number, _report)
             if earlier is not _report:

@@ -17,6 +17,16 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 SHORTEST = 0.001
 """The minimum of `every`, in seconds."""
 
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
 Zone = str | ZoneInfo | dt.timezone
 
 
@@ -62,9 +72,22 @@ class DueTimes:
         return found
 
 
+def zone_in(text: str) -> dt.tzinfo:
+    """Return the time zone that a `DueTimes.text` names, or UTC if it names none that this machine knows."""
+    name = text.partition(" (")[2].removesuffix(")") or "UTC"
+    try:
+        return (datetime.strptime(name, "UTC%z").tzinfo or UTC) if name.startswith(("UTC+", "UTC-")) else _zone_of(name)
+    except ValueError:
+        return UTC
+
+
 def _expression_of(cron: str) -> str:
     """Normalize the spaces, and refuse a step that doesn't fit its field. Cron would run `*/90 * * * *` every hour."""
-    fields = text_of(cron, "cron", 1).split()
+    if (text := text_of(cron, "cron", 1).strip()).startswith("@"):
+        if text.lower() not in NICKNAMES:
+            raise ValueError(f"cron={brief(cron)}: must be five fields, or one of {', '.join(NICKNAMES)}")
+        return NICKNAMES[text.lower()]
+    fields = text.split()
     for field, most in zip(reversed(fields), (7, 12, 31, 24, 60, 60), strict=False):
         if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
             raise ValueError(

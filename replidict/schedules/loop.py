@@ -18,6 +18,8 @@ from copy import copy as duplicate
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.queries import CountJobs, Find, Pairs, pack_text
@@ -31,6 +33,7 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import encoded_key, text_of
 from replidict.operations.queues import adopting
 from replidict.options import Options
+from replidict.runtime.logging_thread import INTERVAL
 from replidict.schedules.due_times import DueTimes
 from replidict.schedules.planner import Plan, Planner, is_ahead
 from replidict.schedules.records import ScheduleRecord, decode_record, encode_record, records_of
@@ -82,10 +85,19 @@ class ScheduleLoop:
     """One schedule in one process. Call `open`, and then `until_due` and `put` in turn."""
 
     def __init__(
-        self, copy: DictCopy, codec: Codec, options: Options, seconds: float, prefix: str, name: str, times: DueTimes
+        self,
+        copy: DictCopy,
+        codec: Codec,
+        options: Options,
+        seconds: float,
+        job: cmd.PutJob,
+        name: str,
+        times: DueTimes,
     ) -> None:
-        """`seconds` is the timeout of each read and write. Raises `ValueError` if `name` or `times` is invalid, and
-        `EncodingError` if the codec can't store a record."""
+        """`seconds` is the timeout of each read and write, and `job` lacks only its value. Raises `ValueError` if
+        `name` or `times` is invalid, and `EncodingError` if the codec can't store a record."""
+        self._job = job
+        prefix = job.prefix
         self._copy, self._codec, self._seconds, self._prefix, self._times = copy, codec, seconds, prefix, times
         self._key = record_key(prefix, name, options)
         self.label = f"the schedule {name!r} of {prefix!r}"
@@ -96,6 +108,7 @@ class ScheduleLoop:
         self._look: _Look | None = None
         self._pause = 0.0
         self._trouble: type[BaseException] | None = None  # the kind of the last error, until things work again
+        self._quiet_until: dict[type[BaseException], float] = {}  # for each kind of error of the value's function
         self._is_ahead = False
         self._has_caught_up = False  # rule 4
         self.stopping = False
@@ -167,8 +180,11 @@ class ScheduleLoop:
             self._note_trouble(error)
 
     def note_no_value(self, due: datetime, error: BaseException) -> None:
-        """Log that the value of a job could not be made. `until_due` will ask for it again after a backoff."""
-        logger.error("%s could not make the value for %s, and will try again", self.label, due, exc_info=error)
+        """Log that the value of a job could not be made, once a minute for each kind of error. `until_due` will ask
+        for it again after a backoff."""
+        if (now := self._copy.clock()) >= self._quiet_until.get(type(error), now):
+            self._quiet_until[type(error)] = now + INTERVAL
+            logger.error("%s could not make the value for %s, and will try again", self.label, due, exc_info=error)
         self._back_off()
 
     def _note_trouble(self, error: Exception) -> None:
@@ -210,9 +226,9 @@ class ScheduleLoop:
         data = encode_record(look.plan.record, self._codec)
         writes: list[cmd.Write] = [cmd.Put(self._key, data)]
         if value is not None:
-            writes.append(cmd.Enqueue(cmd.PutJob(self._prefix, value, 0, 0)))
+            writes.append(cmd.Enqueue(replace(self._job, value=value)))
         yield from adopting(waiter, self._prefix, True, self._seconds)
-        size = 3 * len(self._key) + len(data) + len(value or b"") + 64
+        size = 4 * len(self._key) + len(data) + len(value or b"") + 64
         result = yield from waiter.write(
             Prepared(cmd.Transact([(self._key, look.revision)], writes), size), self._seconds
         )

@@ -10,6 +10,10 @@ import msgspec
 
 from replidict.errors import EncodingError
 from replidict.machine.codec import DEFAULT_CODEC, Codec, without_label
+from replidict.schedules.due_times import zone_in
+
+FOLDER = ".schedules/"
+"""What follows the prefix of a queue in the keys of its records."""
 
 RECORD_MAX = 4096
 """A value with more bytes is no record, and is not decoded."""
@@ -36,18 +40,19 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
 
 
 def described(name: str, record: ScheduleRecord | None) -> dict[str, str | None]:
-    """Return what the command and the status page show of a schedule, with the times in ISO 8601. `record` is None if
-    it can't be decoded here."""
+    """Return what the command and the status page show of a schedule, with the times in ISO 8601 and in the zone of
+    its cron expression. `record` is None if it can't be decoded here."""
     if record is None:
         return {"name": name, "when": None, "last": None, "next": None}
-    last = None if record.last is None else record.last.isoformat()
-    return {"name": name, "when": record.when, "last": last, "next": record.next.isoformat()}
+    zone = zone_in(record.when)
+    last = None if record.last is None else record.last.astimezone(zone).isoformat()
+    return {"name": name, "when": record.when, "last": last, "next": record.next.astimezone(zone).isoformat()}
 
 
 def records_of(prefix: str) -> str:
     """Return what the keys of a queue's records begin with. The name of the schedule follows. The dot sorts these keys
     before the jobs, so a listing of the jobs never meets them."""
-    return f"{prefix}.schedules/"
+    return prefix + FOLDER
 
 
 def encode_record(record: ScheduleRecord, codec: Codec) -> bytes:

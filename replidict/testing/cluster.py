@@ -140,7 +140,7 @@ class Cluster:
         self._groups: tuple[frozenset[int], ...] = (frozenset(range(n)),)
         self._end = ExitStack()
         self.clock = Clock(self._elapse)
-        """The clock for key and lease expiry and for call timeouts. A test can advance it."""
+        """The clock for key and lease expiry, for schedules and for call timeouts. A test can advance it."""
 
     # -- start and end ------------------------------------------------------------------------------------------------
 
@@ -179,6 +179,7 @@ class Cluster:
         )
         node = runner_of(d).node
         node.wait, node.clock = self.clock.wait, self.clock.time
+        node.wall_clock = partial(self.clock._skip_ahead, node.wall_clock)
         return d
 
     def __exit__(self, *exception: object) -> None:

@@ -141,14 +141,18 @@ class Clock:
 
     def time(self) -> float:
         """Return the value of the monotonic clock, plus the total time skipped by `advance`."""
-        return clock() + self._ahead
+        return self._skip_ahead(clock)
+
+    def _skip_ahead(self, other_clock: Callable[[], float]) -> float:
+        return other_clock() + self._ahead
 
     def advance(self, seconds: Seconds) -> None:
         """Move the clock forward, without waiting for the time to pass.
 
         Keys, leases and locks expire, and waiting calls time out, if their deadlines fall within the skipped time.
         Leases are not renewed during that time, so a lease whose ttl is shorter than `seconds` is lost. Heartbeats and
-        elections do not use this clock, so the leader stays the leader.
+        elections do not use this clock, so the leader stays the leader. A schedule puts one job, for the latest time
+        that was skipped. It does so in the background, so wait for that job with `get`.
 
         The call returns once every running node that can reach a majority has applied the change. A paused node catches
         up when it is resumed, and a stopped node catches up after its restart.

@@ -17,6 +17,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.schedules import loop
 from replidict.testing import Cluster, fail_next, simulate
 from tests.support.clusters import QUICK, cluster, wait_until
+from tests.support.internals import copy_of
 from tests.support.schedules import MINUTE, START, jobs_in, minute_of
 from tests.support.wire import SECRET
 
@@ -62,7 +63,7 @@ def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
 
 def test_with_asyncio(any_dict, clock):
     """The value's function may be a coroutine function, which `close` cancels. Another cancellation is an error."""
-    waiting, errors = asyncio.Event(), [asyncio.CancelledError]
+    waiting, errors = asyncio.Event(), [asyncio.CancelledError, SystemExit]
 
     async def value(due):
         if errors:
@@ -86,9 +87,65 @@ def test_with_asyncio(any_dict, clock):
     assert list(any_dict) == []
 
 
+def test_a_unique_schedule_skips_times_while_its_job_is_unfinished(any_dict, clock):
+    """Its jobs have its priority."""
+    d, jobs = any_dict, any_dict.queue("q/")
+    with jobs.schedule("tick", minute_of, every=60, priority=-3, unique=True):
+        clock.minute = 1
+        with jobs.get():
+            clock.minute = 2
+            wait_until(lambda: "00:02:00" in d["q/.schedules/tick"]["last"], "the time has passed")
+        clock.minute = 3
+        wait_for_jobs(d, 3)
+    assert jobs.scan()[0].priority == -3
+
+
+def test_one_name_for_two_jobs_is_warned_of(d):
+    """The name is free in another queue, and once its schedule is closed."""
+    with (
+        tick(d, "ann"),
+        tick(d, "ann"),
+        tick(d.sub("other/"), "bob"),
+        pytest.warns(UserWarning, match="'tick' of 'q/'"),
+    ):
+        tick(d, "bob").close()
+    tick(d, "bob").close()
+
+
+def test_a_forgotten_await_is_warned_of(d):
+    """This holds for every call that works with both `await` and `async with`."""
+    for call in (lambda: tick(d.aio), d.aio.queue("q/").get, d.aio.lease, lambda: d.aio.register("k", 1)):
+        with pytest.warns(RuntimeWarning, match="never awaited") as caught:
+            call()
+        assert caught[0].filename == __file__
+
+
+def test_a_schedule_follows_the_clock_of_a_test_cluster():
+    """It puts one job, for the latest time."""
+    with Cluster(1, timeout=600) as nodes, tick(nodes[0]):
+        nodes.clock.advance(180)
+        wait_for_jobs(nodes[0], 3)
+
+
 @dataclass
 class Mail:
     due: str
+
+
+def test_a_typed_view_leaves_out_the_records(any_dict):
+    """A key of the program is listed even if its name looks like that of a record."""
+    view, own = any_dict.sub("app/", type=Mail), {"z.schedules/own": Mail("now")}
+    with view.watch() as watch:
+        tick(view, Mail("all")).close()
+        view.update(own)
+        assert [event.key for event in watch.next(60).events] == list(own)
+    with view.watch(snapshot=True) as watch:
+        assert [event.key for event in watch.next(60).events] == list(own)
+    with view.transaction() as t:
+        for each in (view, t):
+            assert dict(each) == dict(each.items()) == dict(each.scan("", limit=1)) == own
+    assert view.snapshot() == asyncio.run(view.aio.snapshot()) == own and len(view.scan("", versioned=True)) == 1
+    assert len(view) == (1 if copy_of(any_dict).prefixes is None else 2)
 
 
 def test_a_typed_queue_in_a_sub_dict(d, clock):
@@ -135,6 +192,8 @@ def test_bad_arguments_are_refused_at_once(d):
         (ValueError, lambda: d.queue("q/").schedule("", 1, every=1)),
         (ValueError, lambda: d.queue("q/").schedule("0000000000000001", 1, every=1)),
         (ValueError, lambda: d.queue("q/").schedule("tick", 1, cron="nightly")),
+        (ValueError, lambda: d.queue("q/").schedule("tick", 1, every=1, priority=0.5)),
+        (ValueError, lambda: d.queue("q/").schedule("tick", 1, every=1, unique="name")),
         (EncodingError, lambda: tick(d, object())),
         (TypeError, lambda: tick(d, lambda: 1)),
         (TypeError, lambda: tick(d, asyncio.sleep)),
@@ -147,7 +206,7 @@ def test_bad_arguments_are_refused_at_once(d):
 
 def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
     """Not even `SystemExit` ends the schedule. The same goes for a value that can't be stored."""
-    results = iter([sys.exit, object, lambda: "job"])
+    results = iter([sys.exit, sys.exit, object, lambda: "job"])
     with tick(d, lambda due: next(results)()):
         clock.minute = 1
         wait_for_jobs(d, "job")

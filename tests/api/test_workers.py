@@ -275,13 +275,6 @@ def test_a_handler_may_stop_its_worker(d):
     assert states(d) == [("waiting", 0)]
 
 
-def test_a_handler_that_exits_ends_work(d):
-    put(d, 1)
-    with pytest.raises(SystemExit):
-        d.queue("jobs/").work(lambda job: sys.exit(3))
-    assert states(d) == [("waiting", 1)]
-
-
 @in_a_loop
 async def test_cancelling_work_stops_it_and_cancelling_again_cancels_the_handlers(d):
     running, cleaned = [], []
@@ -377,17 +370,93 @@ async def test_a_handler_may_cancel_its_task_after_done(d):
     assert states(d) == []
 
 
+# -- bad jobs ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, BaseException])
+def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
+    """The first job raises it while it is decoded, and the second one in its handler."""
+
+    @dataclass
+    class Step:
+        number: int
+
+        def __post_init__(self):
+            if self.number == 1:
+                raise error(0)
+
+    def handle(job):
+        if job.number == 2:
+            raise error(0)
+
+    put(d, *({"number": number} for number in (1, 2, 3)))
+    with start(d, handle, {"max_attempts": 1, "type": Step}) as worker:
+        until_done(d)
+    assert [job.error for job in d.queue("jobs/").scan()] == [f"{error.__name__}: 0"] * 2 and worker.error is None
+    assert ("standalone_mode" in caplog.text) == (error is SystemExit)
+
+
+def test_an_awaitable_for_one_kind_of_job_only_fails_that_job(d):
+    put(d, 1, 2, 3)
+    with d.queue("jobs/", max_attempts=1).worker(lambda job: job.value == 2 and send(job)):
+        until_done(d)
+    assert states(d) == [("failed", 1)]
+
+
+def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
+    user, seen = ContextVar("user", default=None), []
+    put(d, "ann", "bob")
+    with d.queue("jobs/").worker(lambda job: (seen.append(user.get()), user.set(job.value))):
+        until_done(d)
+    assert seen == [None, None]
+
+
+@pytest.mark.parametrize("when", ["running", "done", "stopping", "cut off"])
 @in_a_loop
-async def test_work_raises_a_base_exception_of_a_task(d):
-    class Abort(BaseException):
-        pass
+async def test_the_time_limit_cancels_a_task(when):
+    """The worker needs no word from the cluster for that."""
+    begun, cancelled = asyncio.Event(), asyncio.Event()
 
     async def handle(job):
-        raise Abort
+        if when == "done":
+            await job.done()
+        if when == "stopping":
+            await worker.stop()
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
 
-    put(d, 1)
-    with pytest.raises(Abort):
-        await d.aio.queue("jobs/").work(handle)
+    with Cluster(1, timeout=600) as cluster:
+        put(d := cluster[0], 1)
+        async with d.aio.queue("jobs/", ttl=900, time_limit=100, max_attempts=1).worker(handle, grace=900) as worker:
+            await begun.wait()
+            if when == "cut off":
+                cluster.pause(0)
+            cluster.clock.advance(101)
+            await asyncio.wait_for(cancelled.wait(), 60)
+            if when == "cut off":
+                cluster.resume(0)
+        until_done(d)
+        assert ["time_limit" in job.error for job in d.queue("jobs/").scan()] == [True] * (when != "done")
+
+
+def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(d, caplog, monkeypatch):
+    """The log shows where each thread is."""
+    monkeypatch.setattr("replidict.api.workers.STUCK_AFTER", 0.01)
+    server = threading.Event()
+    with d.queue("jobs/", time_limit=0.2).worker(lambda job: (job.done(), server.wait(600)), concurrency=2) as worker:
+        put(d, 1)
+        wait_until(lambda: "server.wait(600)" in caplog.text, "the thread is reported")
+        assert worker.error is None
+        put(d, 2)
+        wait_until(lambda: "takes no jobs" in caplog.text, "the worker is reported")
+        assert isinstance(worker.error, TimeoutError)
+        server.set()
+        put(d, 3)
+        until_done(d)
+    assert worker.error is None
 
 
 # -- signals -----------------------------------------------------------------------------------------------------------
@@ -401,7 +470,9 @@ def handlers():
 
 
 @POSIX
-def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
+def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d, monkeypatch):
+    monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", 0)
+
     def handle(job):
         os.kill(os.getpid(), signal.SIGINT)
         until_waiting(d, 0)
@@ -413,6 +484,41 @@ def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d):
         pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
         jobs.work(handle, concurrency=2, grace=600)
     assert handlers() == before and states(d) == [("waiting", 0)]
+
+
+@in_a_loop
+async def test_copies_of_a_signal_do_not_end_the_grace(d, monkeypatch):
+    """A launcher forwards the signal, and the program's own handler cancels `work`."""
+    monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", 600)
+
+    async def handle(job):
+        signal.raise_signal(signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
+        work.cancel()
+        for number in range(5):
+            await d.aio.set("step", number)
+
+    put(d, 1)
+    work = asyncio.create_task(d.aio.queue("jobs/").work(handle, grace=600))
+    await asyncio.wait([work])
+    assert states(d) == []
+
+
+@pytest.mark.parametrize("on_signal", [lambda *_: sys.exit(), signal.default_int_handler])
+def test_a_signal_handler_may_still_end_the_program_during_a_job(d, on_signal):
+    async def handle(job):
+        signal.signal(signal.SIGTERM, on_signal)
+        signal.raise_signal(signal.SIGTERM)
+
+    async def main():
+        async with d.aio.queue("jobs/", max_attempts=1).worker(handle):
+            await until(lambda: not len(d.queue("jobs/")), "the job has failed")
+
+    put(d, 1)
+    with ExitStack() as stack, pytest.raises((SystemExit, KeyboardInterrupt)):
+        stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        asyncio.run(main())
+    wait_until(lambda: states(d) == [("waiting", 0)], "the job is given back")
 
 
 @POSIX
@@ -603,17 +709,22 @@ def test_a_worker_outlasts_a_lost_lease(start, caplog):
 
 
 def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
-    """The write that creates the queue fails."""
-    proposals = copy_of(d).proposals
+    """The write that creates the queue fails. The log has one line for that, and for the start, recovery and stop."""
+    caplog.set_level("INFO", "replidict.api.workers")
+    proposals, refused = copy_of(d).proposals, []
 
-    def refuse_once(write):
-        proposals.intercept = None
+    def refuse(write):
+        refused.append(write)
         raise NotCommitted("no majority")
 
-    proposals.intercept = refuse_once
-    with start(d, lambda job: None):
-        until_waiting(d)
-    assert "tries again" in caplog.text
+    proposals.intercept = refuse
+    with start(d, lambda job: None, concurrency=4):
+        wait_until(lambda: len(refused) >= 8, "the slots have tried again")
+        proposals.intercept = None
+        until_waiting(d, 4)
+        put(d, 1)
+        until_done(d)
+    assert [caplog.text.count(text) for text in ("has started", "tries again", "jobs again", "has stopped")] == [1] * 4
 
 
 def test_a_worker_drains_a_full_dict(tmp_path, start):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+from datetime import timedelta, timezone
 from types import SimpleNamespace
 
 import pytest
@@ -42,6 +43,21 @@ def test_jobs_are_listed_retried_and_cancelled(node):
     assert run(node, "jobs", "q/", "--state", "running").stderr == ""
     node.stream("s/").append(1)
     assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
+
+
+def test_without_a_prefix_the_queues_are_listed(node):
+    """The options that concern jobs are refused."""
+    assert out(node, "jobs").splitlines()[1].split() == ["q/", "1", "1", "0", "1"]
+    counts = {"prefix": "q/", "waiting": 1, "delayed": 1, "running": 0, "failed": 1}
+    assert json.loads(out(node, "jobs", "--json")) == {"queues": [counts]}
+    assert run(node, "jobs", "--cancel", "0").exit_code == 2
+
+
+def test_times_are_shown_in_the_zone_of_their_schedule(node):
+    """The zone may have a name, or be an offset."""
+    for zone in ("Asia/Tokyo", timezone(timedelta(hours=9))):
+        node.queue("q/").schedule("digest", 1, cron="0 3 * * *", timezone=zone).close()
+        assert out(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
 
 
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):

@@ -7,10 +7,12 @@ import errno
 import json
 import logging
 import select
+import signal
 import socket
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,7 +21,7 @@ from replidict.http import limits, server
 from replidict.http.app import asgi
 from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
-from replidict.http.server import HttpServer, check_protected, listening, token_of
+from replidict.http.server import HttpServer, _Signals, check_protected, listening, token_of
 from replidict.runtime.logging_thread import LogThrottle
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import OPTIONS, Client, clients, path_of, request, serving
@@ -342,6 +344,18 @@ def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_
         assert [request(port, "GET", path)[0] for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 404]
         served.stop()
         assert [client.problem() for client in asking] == ["outcome-unknown"] * len(writes) + ["closed"] * len(others)
+
+
+def test_a_copy_of_a_signal_does_not_cancel_the_requests(d, monkeypatch):
+    """Only a signal that comes later stops the server a second time."""
+    handlers, stops = {}, []
+    with monkeypatch.context() as patch:
+        patch.setattr(signal, "signal", handlers.__setitem__)
+        _Signals("n").opened(d, SimpleNamespace(stop=lambda: stops.append(1)))
+    for window, expected in [(600, 1), (600, 1), (0, 2)]:
+        monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", window)
+        handlers[signal.SIGTERM]()
+        assert len(stops) == expected
 
 
 def test_two_signals_are_no_error(d: Dict, caplog: pytest.LogCaptureFixture) -> None:

@@ -4,8 +4,8 @@ import asyncio
 import random
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
 import attrs
@@ -212,9 +212,11 @@ IN, OUT = event("login", color="red"), event("logout", color="blue")
         (Line, line(5, color="red"), Line("a"), A),
         (Line, "no record", Line("a"), line("a")),
         (Renamed, {"note": "old", "more": 1}, Renamed(comment="new"), {"comment": "new", "labels": {}, "more": 1}),
+        (Renamed, {"note": "a", "comment": "b"}, Renamed(comment="c"), {"note": "a", "comment": "c", "labels": {}}),
         (Migrated, {"note": "old", "more": 1}, Migrated(comment="new"), {"comment": "new", "more": 1}),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected):
     d["v/k"] = stored
     view = d.sub("v/", type=kind, keep_unknown=True)
@@ -275,6 +277,63 @@ def test_the_neighbors_of_an_alias_path_are_kept(d):
     assert dict(d.sub("v/", type=WiderFlat)["k"]) == {"city": "Thun", "street": "Marktgasse"}
 
 
+MOVES = {
+    "pop and set": lambda view: view.set("k", view.pop("k")),
+    "pop and rebuild": lambda view: view.set("k", Line(view.pop("k").name.upper())),
+    "another key": lambda view: view.set("new", view["k"]),
+    "over another record": lambda view: view.set("other", view["k"]),
+    "a copy": lambda view: view.set("new", replace(view["k"], count=2)),
+    "add": lambda view: view.add("k", view.pop("k")),
+    "setdefault": lambda view: view.setdefault("new", view.get("k")),
+    "set_if": lambda view: view.set_if("new", view["k"], revision=None),
+    "clear and update": lambda view: view.update((view.snapshot(), view.clear())[0]),
+    "transaction": lambda view: view.transact(lambda t: t.set("k", t.pop("k"))),
+    "another view": lambda view: view.sub("all/", type=list[Line]).set("k", [view["k"]]),
+    "queue": lambda view: view.queue("q/").put(view["k"]),
+}
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
+    """A new record is not, nor one whose unknown field has changed since it was read."""
+    d._core.keyspace.warned.clear()
+    d = d.sub(move)
+    d.update({"v/k": line("tea", color="red"), "v/other": B})
+    view = d.sub("v/", type=Line, keep_unknown=True)
+    read = view["k"]
+    d["v/k"] = line("tea", color="green")
+    view.update(k=read, fresh=Line("tea"))
+    view.setdefault("k", read)
+    with pytest.warns(UserWarning, match="lacks the field 'color' of the record"):
+        MOVES[move](view)
+
+
+def test_an_object_that_moves_within_its_record_is_warned_of(replidict_dict):
+    """One that is removed is not."""
+    replidict_dict["v/k"] = {"todo": [A, line("b", color="red")], "done": []}
+    view = replidict_dict.sub("v/", type=dict[str, list[Line]], keep_unknown=True)
+    view["k"] = {"todo": view["k"]["todo"][:1], "done": []}
+    with pytest.warns(UserWarning, match="'color'"):
+        view["k"] = {"todo": [], "done": view["k"]["todo"]}
+
+
+def test_a_union_without_tags_is_warned_of(replidict_dict):
+    """An old version would read a new member as an old one, if it has that one's fields."""
+    for kind in (Point | Task, list[Annotated[Card | Cash, "paid"] | Task]):
+        replidict_dict.queue("q/", type=kind, exact=False)
+        with pytest.warns(UserWarning, match="has no tag"):
+            replidict_dict.queue("q/", type=kind)
+
+
+def test_an_extra_key_does_not_replace_a_field(d):
+    class Event(BaseModel, extra="allow"):
+        id: str = Field(alias="_id")
+
+    for exact in (True, False, None):
+        with pytest.raises(EncodingError, match="an extra key would replace"):
+            d.sub("v/", type=list[Event], exact=exact)["k"] = [Event(_id="ours", id="theirs")]
+
+
 def test_a_registration_keeps_unknown_fields(d):
     d["v/k"] = A
     with d.sub("v/", type=Line, keep_unknown=True).register("k", Line("a", 2)) as registration:
@@ -283,6 +342,7 @@ def test_a_registration_keeps_unknown_fields(d):
         assert d["v/k"] == A | {"count": 3}
 
 
+@pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
     for kind, first, second in [
         (dict[str, Line], {"x": Line("a")}, {}),

@@ -123,6 +123,7 @@ async def through_coroutines(a, kind, one):
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
+@pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, data):
     kind, values = KINDS[name]
     one, other = data.draw(values), data.draw(values)
@@ -140,6 +141,7 @@ def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, dat
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())
+@pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_values_survive_conversion(whole, name, data):
     kind, values = KINDS[name]
     value = data.draw(values)

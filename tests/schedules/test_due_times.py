@@ -62,7 +62,8 @@ def test_an_interval_counts_from_the_epoch():
         (("0 0 */45 * *", None), "use every="),
         (("0 0 1 */18 *", None), "use every="),
         (("0 0 * * */14", None), "use every="),
-        (("@daily", None), "wrong number of fields"),
+        (("daily", None), "wrong number of fields"),
+        (("@reboot", None), "or one of @hourly"),
         (("0 0 */31 2 1#5", None), "no date matches"),
         ((None, 0), "every=0"),
         ((None, "1"), "every='1'"),
@@ -75,3 +76,26 @@ def test_a_bad_definition_is_refused(arguments, message):
     """The error names the argument."""
     with pytest.raises(ValueError, match=message):
         DueTimes(*arguments).after(utc("2027-01-01"))
+
+
+@pytest.mark.parametrize(
+    ("cron", "expected"),
+    [
+        ("@hourly", "2027-01-05 11:00"),
+        ("@daily", "2027-01-06"),
+        (" @Midnight", "2027-01-06"),
+        ("@weekly", "2027-01-10"),
+        ("@monthly", "2027-02-01"),
+        ("@yearly", "2028-01-01"),
+        ("@annually", "2028-01-01"),
+        ("*/15 * * * *", "2027-01-05 10:15"),
+        ("30 8 * * MON-FRI", "2027-01-06 08:30"),
+        ("0 0 L * *", "2027-01-31"),
+        ("0 9 1 * MON", "2027-01-11 09:00"),
+        ("0 9 * * MON#1", "2027-02-01 09:00"),
+        ("*/10 * * * * *", "2027-01-05 10:00:10"),
+    ],
+)
+def test_every_documented_form(cron, expected):
+    """The lowest version of cronsim that `pyproject.toml` allows must pass this too."""
+    assert DueTimes(cron, None).after(utc("2027-01-05 10:00")) == utc(expected)

@@ -18,7 +18,7 @@ from itertools import combinations
 from pathlib import PurePath
 from traceback import format_exception_only
 from types import UnionType
-from typing import Any, Final, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Required, TypeVar, Union, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -61,6 +61,8 @@ class Converter:
         try:
             parts = _parts_of(annotation)
             _check_supported(parts)
+            self.untagged = _untagged_pair(parts)
+            """Two classes of a union in this type that no tag tells apart, or None."""
         except (TypeError, NameError) as error:
             hint = "; define that class at module level" if isinstance(error, NameError) else ""
             raise TypeError(f"type={self.name} is not supported: {error}{hint}") from error
@@ -165,6 +167,52 @@ def _check_supported(parts: list[Any]) -> None:
                     f"{one.__name__} and {other.__name__} have the same fields, so they can't be told apart: give each "
                     "a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
                 )
+
+
+def _untagged_pair(parts: list[Any]) -> tuple[type, type] | None:
+    """Return two members of a union that only their fields tell apart. One of them could take the data of a member
+    that is added later for its own."""
+    if any(type(part).__name__ == "Discriminator" for part in parts):  # the program's function chooses the member
+        return None
+    for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
+        kinds = dict.fromkeys(get_origin(each) or each for each in _members_of(union))
+        records = [
+            (kind, _tags_of(kind, fields))
+            for kind in kinds
+            if (fields := _field_types(kind)) is not None and not getattr(kind, "__pydantic_root_model__", False)
+        ]
+        for (one, tags), (other, others) in combinations(records, 2):
+            has_tag = any(tags[name].isdisjoint(others[name]) for name in tags.keys() & others.keys())
+            if not has_tag and not (_forbids_extra(one) and _forbids_extra(other)):
+                return one, other
+    return None
+
+
+def _members_of(annotation: Any) -> list[Any]:
+    """Return the members of a union and of the unions in it, without `Annotated`. Any other type is its only member."""
+    origin = get_origin(annotation)
+    if origin in (Union, UnionType):
+        return [member for each in get_args(annotation) for member in _members_of(each)]
+    if origin in (Annotated, Final, Required):
+        return _members_of(get_args(annotation)[0])
+    return _members_of(annotation.__value__) if hasattr(annotation, "__value__") else [annotation]
+
+
+def _tags_of(kind: Any, fields: dict[str, Any]) -> dict[str, set[Any]]:
+    """Return the allowed values of each field that has only fixed ones."""
+    tags = {}
+    for name, annotation in fields.items():
+        members = _members_of(annotation)
+        if all(get_origin(each) is Literal for each in members):
+            tags[name] = {value for each in members for value in get_args(each)}
+    if (config := getattr(kind, "__struct_config__", None)) is not None and config.tag is not None:
+        tags[config.tag_field] = {config.tag}
+    return tags
+
+
+def _forbids_extra(kind: Any) -> bool:
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    return config.get("extra") == "forbid"
 
 
 def _distinguishing(kind: Any) -> dict[str, Any] | None:

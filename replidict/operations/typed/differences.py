@@ -111,6 +111,9 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
     for name in getattr(kind, "__sqlmodel_relationships__", ()):
         if vars(value).get(name):  # it has been set or loaded
             found[name] = [_LOST]
+    for name, extra in (getattr(value, "__pydantic_extra__", None) or {}).items():
+        if name in kind.__pydantic_fields__ and differences(getattr(value, name), extra):
+            found[name] = [Difference("class", "an extra key would replace the field of that name: rename one of them")]
     for name in _without_init(kind):
         # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
         if fields.get(name) != others.get(name) == others.get(name):

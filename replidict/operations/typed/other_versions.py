@@ -125,8 +125,15 @@ def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:
     if not isinstance(stored, dict):
         return [] if names is None else list(enumerate(stored))[len(names) + (tag_field is not None) :]
     if names is not None:
-        for _, path in alias_paths(kind):
-            stored = _without(path, stored)
+        if stored.keys() <= names.keys():
+            return []
+        read = names.keys() & stored.keys()
+        for name, path in alias_paths(kind):
+            if len(path) > 1:
+                stored = _without(path, stored)
+            elif name not in read and path[0] in stored:  # otherwise the field has its value from another key
+                stored = _without(path, stored)
+                read.add(name)
         return [(name, field) for name, field in stored.items() if name not in names and name != tag_field]
     is_typed_dict = isinstance(old, Mapping) and old.keys() < stored.keys()  # it has ignored the unknown keys
     return [(name, field) for name, field in stored.items() if is_typed_dict and name not in old]
@@ -143,13 +150,22 @@ def _without(path: list[Any], data: Any) -> Any:
 
 def _homeless(value: Any, stored: Any) -> Iterator[Unknown]:
     """Yield all unknown fields in an item for which no place was found in the new list."""
+    for owner, _, fields in incomplete_objects(value, stored):
+        yield from (Unknown(type(owner), name, field, None) for name, field in fields)
+
+
+def incomplete_objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any, list[tuple[Any, Any]]]]:
+    """Yield each object in a value that lacks stored fields, with its plain data, and the name and data of those."""
+    if type(stored) not in NESTED:
+        return
     value = without_root(value)
     kind: Any = type(value)
-    if type(stored) in NESTED:
-        yield from (Unknown(kind, name, field, None) for name, field in _not_known(kind, value, stored))
+    if fields := _not_known(kind, value, stored):
+        yield value, stored, fields
+    if not NESTED.isdisjoint(map(type, stored.values() if type(stored) is dict else stored)):
         stored = by_names(kind, stored) if isinstance(stored, dict) else stored
         for step, part in parts(value, stored).items():
-            yield from _homeless(part, stored[step])
+            yield from incomplete_objects(part, stored[step])
 
 
 def _homeless_in_set(value: Set[Any], stored: Any) -> Iterator[Unknown]:
