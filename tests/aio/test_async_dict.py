@@ -382,7 +382,7 @@ async def test_locks(a: Async) -> None:
     inside: list[int] = []
 
     def locked() -> bool:
-        return (a.sync.lock("x") if copy_of(a).may_be_partial else lock).locked()
+        return (a.sync.lock("x") if copy_of(a).prefixes is not None else lock).locked()
 
     async def enter(lock: aio.Lock, number: int) -> None:
         async with lock as held:

@@ -240,7 +240,7 @@ async def test_coroutines_have_the_same(d):
     await (await jobs.get()).fail("no")
     assert d.queue("q/").counts().failed == 1 and await jobs.cancel(1)
     await jobs.destroy(), await audit.destroy()
-    assert not d and not (d if copy_of(d).may_be_partial else d.aio).queues()
+    assert not d and not (d if copy_of(d).prefixes is not None else d.aio).queues()
 
 
 def test_a_dropped_job_says_so(d):

@@ -180,7 +180,7 @@ def test_status_after_close(any_dict: Dict) -> None:
     d = any_dict
     d.update({"a": 1, "b": [2]})
     wait_until(lambda: d.status().keys == 2, "the status is current")
-    assert ("copy=" if copy_of(d).may_be_partial else "2 keys") in repr(d)
+    assert ("copy=" if copy_of(d).prefixes is not None else "2 keys") in repr(d)
     before = d.status()
     assert (before.role, before.is_leader) == ("leader", True) or not isinstance(copy_of(d), RaftNode)
     d.close()

@@ -119,7 +119,7 @@ def emptied(d: Dict) -> Dict:
     """Remove the keys of a dict that several tests share, and let it forget what it has read and warned of."""
     d.clear()
     core_of(d).keyspace.warned.clear()
-    if copy_of(d).may_be_partial:
+    if copy_of(d).prefixes is not None:
         copy_of(d).reads.recent.clear()
     return d
 
