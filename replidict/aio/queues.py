@@ -321,8 +321,7 @@ class Queue(BaseQueue[V]):
 
         `value` may also be a coroutine function. See `replidict.Queue.schedule` for arguments and errors.
         """
-        times = DueTimes(cron, every, timezone)
-        schedule = Schedule(self._core, self._scheduling(name, priority, unique), name, value, times)
+        schedule = Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone), priority, unique)
         return Taking("schedule", lambda: schedule._open(self._driver))
 
     async def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:

@@ -35,17 +35,16 @@ from replidict.errors import (
     brief,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
+from replidict.machine.queues import ERROR_MAX, JobState, key_of
 from replidict.machine.queues import GIVEN_BACK as NO_REASON
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.operations.entries import STATES, check_state
 from replidict.operations.job_errors import error_text
-from replidict.operations.queues import adopting, change_job, destroy
+from replidict.operations.queues import adopting, change_job, check_priority, destroy
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.schedules.due_times import DueTimes, Zone
 from replidict.schedules.loop import record_key, remove_record, remove_records
-from replidict.schedules.records import FOLDER
 
 logger = Logger(__name__)
 
@@ -100,14 +99,6 @@ NOT_COMMITTED = "the transaction that was to finish the job did not commit"
 def rest_of(delay: Seconds) -> int:
     """Return the delay of a job in milliseconds. Raises `ValueError` if it is invalid."""
     return milliseconds(seconds_of(delay, "delay")) if delay else 0
-
-
-def check_priority(priority: int) -> None:
-    """Raise `ValueError` if the priority of a job is invalid."""
-    if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
-        raise ValueError(
-            f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
-        )
 
 
 class BaseJob(Unpicklable, Generic[V]):
@@ -555,16 +546,6 @@ class BaseQueue(Unpicklable, Generic[V]):
             return cmd.PutJob(self._prefix, data, int(priority), rest_ms)
         return cmd.PutUniqueJob(self._prefix, data, int(priority), rest_ms, text_of(unique, "unique", 1))
 
-    def _scheduling(self, name: str, priority: int, unique: bool) -> cmd.PutJob:
-        """Validate the arguments of `schedule`, and return the operation that puts its jobs, without a value."""
-        check_priority(priority)
-        if not isinstance(unique, bool):
-            raise ValueError(f"unique={brief(unique)}: must be True or False, because the schedule names its jobs")
-        if not unique:
-            return cmd.PutJob(self._prefix, b"", int(priority), 0)
-        job_name = FOLDER + text_of(name, "name", 1)
-        return cmd.PutUniqueJob(self._prefix, b"", int(priority), 0, text_of(job_name, "name", 1))
-
     def _put(
         self, waiter: Waiter, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
     ) -> Steps[int]:
@@ -882,8 +863,7 @@ class Queue(BaseQueue[V]):
             ...     print(job.value)
             are you there?
         """
-        times = DueTimes(cron, every, timezone)
-        return Schedule(self._core, self._scheduling(name, priority, unique), name, value, times)
+        return Schedule(self._core, self._prefix, name, value, DueTimes(cron, every, timezone), priority, unique)
 
     def unschedule(self, name: str, *, timeout: Seconds | None = None) -> bool:
         """Remove the record of a schedule that is no longer wanted. Jobs that it has put stay in the queue.

@@ -11,12 +11,15 @@ from weakref import WeakValueDictionary
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
-from replidict.machine.commands import PutJob
-from replidict.operations.arguments import check_has_run, check_plain, check_takes, warn_caller
+from replidict.errors import brief
+from replidict.machine import commands as cmd
+from replidict.operations.arguments import check_has_run, check_plain, check_takes, text_of, warn_caller
+from replidict.operations.queues import check_priority
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Latch, in_node_thread
 from replidict.schedules.due_times import DueTimes
 from replidict.schedules.loop import ScheduleLoop
+from replidict.schedules.records import FOLDER
 
 logger = Logger(__name__)
 
@@ -26,13 +29,34 @@ _opened: WeakValueDictionary[tuple[int, str, str], BaseSchedule] = WeakValueDict
 USE_AIO = "use `d.aio.queue(...).schedule(...)`"
 
 
+def _prepare_job(prefix: str, name: str, priority: int, unique: bool) -> cmd.PutJob:
+    """Validate the arguments of `schedule`, and return the operation that puts its jobs, without a value."""
+    check_priority(priority)
+    if not isinstance(unique, bool):
+        raise ValueError(f"unique={brief(unique)}: must be True or False, because the schedule names its jobs")
+    if not unique:
+        return cmd.PutJob(prefix, b"", int(priority), 0)
+    job_name = FOLDER + text_of(name, "name", 1)
+    return cmd.PutUniqueJob(prefix, b"", int(priority), 0, text_of(job_name, "name", 1))
+
+
 class BaseSchedule(Unpicklable):
     """The base class of `Schedule` and of its asyncio counterpart."""
 
     _instead = "call schedule() there"
 
-    def __init__(self, core: DictCore[Any, Any], job: PutJob, name: str, value: object, times: DueTimes) -> None:
+    def __init__(
+        self,
+        core: DictCore[Any, Any],
+        prefix: str,
+        name: str,
+        value: object,
+        times: DueTimes,
+        priority: int = 0,
+        unique: bool = False,
+    ) -> None:
         """Raises `ValueError`, `TypeError` or `EncodingError` for invalid arguments."""
+        job = _prepare_job(prefix, name, priority, unique)
         self._loop = ScheduleLoop(core.copy, core.codec.codec, core.options, core.timeout, job, name, times)
         self._name, self._when, self._process, self._timeout = name, times.text, os.getpid(), core.timeout
         self._encode: Callable[[Any], bytes]
@@ -43,7 +67,7 @@ class BaseSchedule(Unpicklable):
         else:
             data = core.codec.encode(value)
             self._make, self._encode = lambda due: data, bytes
-        self._identity = id(core.copy), job.prefix, name
+        self._identity = id(core.copy), prefix, name
         self._puts = job, value if callable(value) else data
 
     def _open_loop(self, waiter: Waiter) -> Steps[None]:
@@ -84,10 +108,19 @@ class Schedule(BaseSchedule):
         03:00:00+00:00
     """
 
-    def __init__(self, core: DictCore[Any, Any], job: PutJob, name: str, value: object, times: DueTimes) -> None:
+    def __init__(
+        self,
+        core: DictCore[Any, Any],
+        prefix: str,
+        name: str,
+        value: object,
+        times: DueTimes,
+        priority: int = 0,
+        unique: bool = False,
+    ) -> None:
         if callable(value):
             check_plain(value, "schedule", USE_AIO)
-        super().__init__(core, job, name, value, times)
+        super().__init__(core, prefix, name, value, times, priority, unique)
         core.run(self._open_loop)
         self._core: object = core  # keeps the dict open until the schedule has ended
         self._waiter, self._ended = ThreadWaiter(core.copy), Latch()

@@ -5,11 +5,11 @@ from __future__ import annotations
 from replidict.copy.calls import Prepared, why_unanswered
 from replidict.copy.queries import Find, Pairs, ReadEntries, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import NotCommitted, OutcomeUnknown
+from replidict.errors import NotCommitted, OutcomeUnknown, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key, encode_key
 from replidict.machine.coordination import PIECE
-from replidict.machine.queues import key_of, number_in
+from replidict.machine.queues import PRIORITY_MAX, key_of, number_in
 from replidict.operations.answers import asking, before_write
 
 
@@ -54,3 +54,11 @@ def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[No
             piece = numbers[start : start + PIECE]
             operation = cmd.DestroyEntries(prefix, jobs, piece, last if len(piece) < PIECE else None)
             is_gone = (yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(piece)), seconds)) is True
+
+
+def check_priority(priority: int) -> None:
+    """Raise `ValueError` if the priority of a job is invalid."""
+    if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
+        raise ValueError(
+            f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
+        )

@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Set
 from typing import Any, NamedTuple
 
 from replidict.operations.typed.other_versions import incomplete_objects
-from replidict.operations.typed.plain_data import SCALARS, SEQUENCES, fields_of
+from replidict.operations.typed.plain_data import NESTED, SCALARS, SEQUENCES, field_names, fields_of
 
 KEPT_BYTES, OBJECT_BYTES = 4 * 2**20, 1024
 """How much is remembered at least, and what each object adds to its encoded size. At most twice as much is kept."""
@@ -45,7 +45,7 @@ class RecentReads:
 
     def note(self, key: Hashable, value: Any, stored: Any, size: int) -> None:
         """Note that a value was read from a full key, whose plain data is `stored` and has `size` encoded bytes."""
-        found = list(incomplete_objects(value, stored))
+        found = [] if _is_flat_and_complete(value, stored) else list(incomplete_objects(value, stored))
         if not found:
             self._newer.pop((key,), None)
             self._older.pop((key,), None)
@@ -94,6 +94,14 @@ class RecentReads:
         if not found and is_absent and (last := self._find((key,))) is not None:
             return [last]
         return list(found.values())
+
+
+def _is_flat_and_complete(value: Any, stored: Any) -> bool:
+    """A quick check for the usual record, which has no nested data and no unknown field."""
+    kind: Any = type(value)
+    if type(stored) is not dict or (names := field_names(kind)) is None:
+        return False
+    return stored.keys() <= names.keys() and NESTED.isdisjoint(map(type, stored.values()))
 
 
 def _is_mark(data: Any) -> bool:
