@@ -38,6 +38,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, share_of
+from replidict.version import OLDEST
 
 logger = Logger(__name__)
 
@@ -105,6 +106,8 @@ class Replay(StateMachine):
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
         self._base = base
         self._values = value_file.ValueFile()
+        self.rose_at: int | None = None
+        """The index of the entry that closed the way back to the previous release, if no write has followed it."""
         self._written: float | None = None  # when the last revision was made
 
     def describe(self) -> str:
@@ -117,6 +120,15 @@ class Replay(StateMachine):
         elif self._base.time:
             when = f"written after a snapshot of {local_time(self._base.time)}"
         return describe_state(self._revision, self.source.owner.cluster_id, when)
+
+    def before_rise(self) -> Replay:
+        """Return this revision as it was before the feature level rose, so that the previous release can open it."""
+        if self.rose_at is None:
+            return self
+        self.discard()
+        earlier = Replay(self.source, self._base, self._codec)
+        earlier.run(self.rose_at - 1)
+        return earlier
 
     def discard(self) -> None:
         """Free the keys now. A state machine has reference cycles, so they would stay until the next collection."""
@@ -189,12 +201,17 @@ class Replay(StateMachine):
     def _apply_entry(self, entry: Entry) -> None:
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp, self.epoch = stamp, stamp.time - stamp.cluster_ms / 1000
-        before = self._revision
+        before, level = self._revision, self.level
         try:
             self.apply(entry.index, entry.command)
         finally:
             if self._revision != before and self.stamp is not None:
                 self._written = self.stamp.time
+            is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
+            if self._revision != before or (is_write and self._limit == _NEVER):
+                self.rose_at = None
+            elif self.level > level >= OLDEST.level:
+                self.rose_at = entry.index
         self.term = entry.term
 
 
@@ -257,7 +274,7 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
         if replay.revision < when:
             replay.discard()
             raise history_lost(source, codec, f"revision {when}", replay)
-        return replay
+        return replay.before_rise()
     what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
     index = source.last_index if when is None else _index_at(source, when.timestamp())
     base = next((file for file in reversed(source.snapshots) if index is not None and file.index <= index), None)
@@ -267,7 +284,7 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
         raise history_lost(source, codec, what)
     replay = Replay(source, base, codec, progress)
     replay.run(index)
-    return replay
+    return replay if when is None else replay.before_rise()
 
 
 def _index_at(source: Contents, seconds: float) -> int | None:

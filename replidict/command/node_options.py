@@ -26,8 +26,9 @@ def options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
             name, value = _parse(assignment)
         except click.BadParameter as error:
             raise click.UsageError(f"--option {assignment!r}: {error.message}") from None
-        if given.setdefault(name, value) != value:
+        if name in given and given[name] != value:
             raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
+        given[name] = value
     return Options(**flags | given)
 
 

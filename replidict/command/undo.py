@@ -49,6 +49,7 @@ from replidict.runtime.paths import expand_home
 from replidict.runtime.progress import Progress
 from replidict.security import member_of
 from replidict.storage import directory
+from replidict.version import OLDEST
 
 LISTED = 20
 """How many keys of each kind a dry run lists, and how many keys of one revision `history` does."""
@@ -56,7 +57,6 @@ LISTED = 20
 TABLE_ROWS = 10_000
 """A longer history is printed as several tables, so that it doesn't have to fit into memory."""
 
-_KEEP_SNAPSHOTS = Options(snapshot_retain=1_000_000)  # the program may keep more than the default
 
 _AT = "A revision, or a time: '14:05', '1h30m ago'."
 
@@ -239,7 +239,7 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
     address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
     if address == NO_NETWORK:
         try:
-            return ReplicatedDict(path, timeout=timeout, options=_KEEP_SNAPSHOTS)
+            return ReplicatedDict(path, timeout=timeout, options=_options_for(path))
         except directory.InUseError:
             return _attach(path, timeout)
     if address is not None:
@@ -249,6 +249,11 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
             if _source_of_node() is ParameterSource.DEFAULT:
                 raise
     return connect_without_copy(nodes_of(node), timeout, protection)
+
+
+def _options_for(path: Path) -> Options:
+    """Return options that leave a directory as its program keeps it: with all its snapshots, and at its level."""
+    return Options(snapshot_retain=1_000_000, max_feature_level=max(directory.level_of(path), OLDEST.level))
 
 
 def _attach(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:

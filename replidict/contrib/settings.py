@@ -11,11 +11,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from replidict import SecurityError
+from replidict import Options, SecurityError
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -34,7 +34,7 @@ _BOOLEANS = {"true": True, "false": False}
 _FLAGS = {"voter", "insecure", "share", "linearizable", "pickle"}
 _NUMBERS: dict[str, type] = {
     "timeout": float, "ttl": float, "leader_priority": int, "voter_count": int, "default_timeout": int,
-    "MAX_ENTRIES": int, "CULL_FREQUENCY": int,
+    "MAX_ENTRIES": int, "CULL_FREQUENCY": int, "max_feature_level": int,
 }  # fmt: skip
 
 
@@ -141,8 +141,10 @@ class SecretFiles:
 
 def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Turn `token_file` into a `TokenFile` as `token`, and `secret_file` into `SecretFiles` as `secret`. Reads no
-    file."""
+    file. Also moves `max_feature_level` into the `options`."""
     found = dict(arguments)
+    if (level := found.pop("max_feature_level", None)) is not None:
+        found["options"] = replace(found.get("options") or Options(), max_feature_level=level)
     for name in ("token", "secret"):
         if found.get(name) is not None and found.get(f"{name}_file") is not None:
             raise ValueError(f"give either `{name}` or `{name}_file`, not both")

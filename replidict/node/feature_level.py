@@ -20,7 +20,7 @@ Rules:
    programs to wait for, and neither has one that serves none.
 7. A node without an address also counts the time in which it was not running, because any program that needed it would
    have started it. So the level rises even if only short scripts share the directory.
-8. A member with `max_feature_level` holds the level for as long as it has that option.
+8. A member holds the level for as long as it, or a program that shares it, has `max_feature_level`.
 9. The level of `version.OLDEST` needs no answers, because no older release can take part. But a member that runs
    `OLDEST` may hold that level for still older programs, if the last upgrade was not finished. The leader respects
    such a hold, and gives absent members a moment to report one.
@@ -70,13 +70,13 @@ class FeatureLevel:
         self._old_programs: dict[str, list[str]] = {}
         self._last_run = last_run
         self._held_until = -inf
+        self._limits = {"node": engine.state.options.max_feature_level or THIS.level}
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
         has_served = serves_programs and engine.log.last_index and not is_restored
         if has_served and engine.store.format.level < self.release.level:
             began = last_run.wait_began(self.release.level)
-            self._begin_wait(engine.clock() if began is None else began)
+            self._begin_wait(engine.clock() if began is None or self._is_limited else began)
         self._logged = ""
-        self._max_level = engine.state.options.max_feature_level or inf
         engine.links.hold_level(self._own_hold())
 
     @property
@@ -103,15 +103,31 @@ class FeatureLevel:
             self._begin_wait(self._engine.clock())
             self._engine.needs_full_step = True
 
+    def limit(self, kind: str, max_level: int) -> None:
+        """Record the lowest `max_feature_level` among the programs of one kind (rule 8)."""
+        if max_level != self._limits.get(kind, THIS.level):
+            self._limits[kind] = max_level
+            self._begin_wait(self._engine.clock())
+            self._warn_if_above_limit()
+            self._engine.needs_full_step = True
+
+    @property
+    def _max_level(self) -> int:
+        return min(self._limits.values())
+
+    @property
+    def _is_limited(self) -> bool:
+        return self._max_level < self.release.level
+
     def _begin_wait(self, at: float) -> None:
         """Hold the level for `PROGRAMS_WAIT` seconds from this time on (rules 6 and 7)."""
         self._held_until = at + PROGRAMS_WAIT
         if self._engine.address == NO_NETWORK:
-            self._last_run.note_wait(self.release.level, None if self._programs() else at)
+            self._last_run.note_wait(self.release.level, None if self._programs() or self._is_limited else at)
 
     def next_deadline(self) -> float:
         """Return when this node's hold may end."""
-        is_timed = not self._programs() and self._max_level >= self.release.level
+        is_timed = not (self._programs() or self._is_limited)
         return self._held_until if self._engine.links.level_hold and is_timed else inf
 
     def meet(self, address: str, release: Release) -> str | None:
@@ -168,7 +184,7 @@ class FeatureLevel:
         engine = self._engine
         if engine.store.format.level >= self.release.level:
             return ""  # too late: the entry that raises the level is in the log
-        if self._max_level < self.release.level:
+        if self._is_limited:
             return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
         if programs := self._programs():
             more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""

@@ -165,6 +165,8 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     """The id of the term of the entry `applied` (see `machine.term_ids`), if it is known."""
     subscribe: Subscribe | None = None
     """Asks for `Effects` instead of the log. At feature level 4, a node of release 0.5.0 sends the log anyway."""
+    max_feature_level: int | None = None
+    """The program's option. It holds the level even if the node was started without it."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):

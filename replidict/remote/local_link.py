@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 
+from msgspec.structs import replace as replace_in
 from pysyncobj.poller import createPoller
 from typing_extensions import override
 
@@ -151,11 +152,19 @@ class LocalLink(NodeLink):
         self.copy.stuck = stuck
 
     def _hello(self) -> msg.Attach:
+        hello = self.first_hello()
         if not self.copy.has_state:
-            return msg.Attach(msg.VERSION, THIS.version, os.getpid(), level=THIS.level)
+            return hello
         applied, term_id = self.position
-        before = self.cluster_id, self.node_id, applied, list(self.copy.leases.held)
-        return msg.Attach(msg.VERSION, THIS.version, os.getpid(), *before, level=THIS.level, term_id=term_id)
+        node = {"cluster_id": self.cluster_id, "node_id": self.node_id}
+        return replace_in(hello, **node, applied=applied, leases=list(self.copy.leases.held), term_id=term_id)
+
+    def first_hello(self, *, in_use: bool = True) -> msg.Attach:
+        """Return the message with which a process without a copy introduces itself."""
+        limit = self._options.max_feature_level
+        return msg.Attach(
+            msg.VERSION, THIS.version, os.getpid(), in_use=in_use, level=THIS.level, max_feature_level=limit
+        )
 
     def _on_message(self, body: bytearray) -> None:
         message: msg.FromNode = decoded(msg.decode_from_node, body)

@@ -47,7 +47,7 @@ from replidict.status import Status
 from replidict.transport import unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
-from replidict.version import OLDEST, release_of
+from replidict.version import LEVEL, OLDEST, release_of
 
 logger = Logger(__name__)
 
@@ -222,6 +222,7 @@ class AttachedProcesses(CopyFeed[_Process]):
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
         process.release = release_of(message.level, message.release)
+        process.max_level = message.max_feature_level or LEVEL
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
             self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))

@@ -53,7 +53,6 @@ from replidict.storage.backup import Backup
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.transport import unix
 from replidict.transport.sockets import OUT_OF_DESCRIPTORS
-from replidict.version import THIS
 
 TRY_AGAIN = 0.5
 """If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
@@ -149,7 +148,7 @@ class AttachedRunner(RemoteRunner):
 
     def _connect(self) -> None:
         deadline = clock() + self._timeout
-        hello = msg.encode(msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=False, level=THIS.level))
+        hello = msg.encode(self._link.first_hello(in_use=False))
         while True:
             give_up_if_cancelled()
             refusal: ValueError | ReplidictError | None = None

@@ -553,11 +553,24 @@ def member_of(path: Path) -> str | None:
     if not file.exists():
         return None
     try:
-        with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True, timeout=1)) as db:
+        with closing(_peek(file)) as db:
             (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
             return msgspec.msgpack.decode(data, type=schema.Identity).address
     except (sqlite3.Error, TypeError, msgspec.MsgspecError):
         return None
+
+
+def level_of(path: Path) -> int:
+    """Return the feature level of the file in a directory, or 0 if it can't be read. This does not lock it."""
+    try:
+        with closing(_peek(path / FILE_NAME)) as db:
+            return schema.FileFormat(db).level
+    except sqlite3.Error:
+        return 0
+
+
+def _peek(file: Path) -> sqlite3.Connection:
+    return sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True, timeout=1)
 
 
 def read_note(path: Path) -> str:

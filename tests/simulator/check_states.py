@@ -142,7 +142,9 @@ class StateChecks:
         """Check the result that a client gets for a write with a marker."""
         effect = self.effects.get(marker)
         if effect is None:
-            raise Violation("exactly once", f"{machine.address}: {marker} was acknowledged and never applied")
+            raise Violation(
+                "exactly once", f"{machine.address}: {marker} was acknowledged with {result!r}, and never applied"
+            )
         assert machine.node is not None
         if machine.node.machine.applied_index < effect.index:
             raise Violation("read your writes", f"{machine.address} has not applied {marker}, which it acknowledges")

@@ -54,6 +54,8 @@ def check_arguments(part: cmd.Part) -> None:
             is_valid = len(value) in _LENGTHS.get(field, _TEXTS) or type(part) is cmd.DeletePrefix
         elif type(value) is list:
             is_valid = len(value) in _LENGTHS.get(field, _LISTS)
+            if value and type(value[0]) is str:
+                is_valid = is_valid and all(len(text) in _LENGTHS["prefix"] for text in value)
         else:
             continue
         if not is_valid:

@@ -64,7 +64,7 @@ class Subscriber(ABC):
     sends_pings = False
 
     def __init__(self) -> None:
-        self.release = THIS
+        self.release, self.max_level = THIS, LEVEL
         self.accepted = False
         """Whether the process was told that it may use this node."""
         self.feed: Feed | None = None
@@ -153,8 +153,9 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _note_releases(self) -> None:
         """Tell the node which processes hold the feature level back. Call this when one is accepted or has gone."""
-        old = [each.name for each in self._processes.values() if each.accepted and each.release.level < LEVEL]
-        self._node.feature_level.serve(self._kind, old)
+        accepted = [each for each in self._processes.values() if each.accepted]
+        self._node.feature_level.serve(self._kind, [each.name for each in accepted if each.release.level < LEVEL])
+        self._node.feature_level.limit(self._kind, min((each.max_level for each in accepted), default=LEVEL))
 
     # -- messages from processes --------------------------------------------------------------------------------------
 

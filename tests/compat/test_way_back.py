@@ -1,0 +1,73 @@
+"""Nothing but the operator closes the way back to the previous release."""
+
+import datetime as dt
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Options, ReplicatedDict
+from replidict.command.main import main
+from replidict.contrib.opened import open_dict
+from replidict.contrib.settings import parse_url
+from replidict.node import feature_level
+from replidict.runtime.threads import clock
+from replidict.server import node_runner
+from replidict.storage.directory import level_of
+from replidict.version import LEVEL, OLDEST
+from tests.support.clusters import wait_until
+
+HELD = Options(max_feature_level=OLDEST.level)
+SHARES = pytest.mark.skipif(sys.platform == "win32", reason="needs share=True")
+
+
+@pytest.fixture
+def path(tmp_path):
+    with ReplicatedDict(tmp_path / "held", options=HELD) as d:
+        d["k"] = 1
+        d["k"] = 2
+    return tmp_path / "held"
+
+
+def test_revert_leaves_a_stopped_directory_at_its_level(path):
+    """The command doesn't know the options of the directory's program."""
+    result = CliRunner().invoke(main, ["revert", str(path), "--at", "1"])
+    assert (result.exit_code, level_of(path)) == (0, OLDEST.level), result.output
+
+
+def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
+    """That holds for the last revision before it, and for a time."""
+    moment = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1)  # times are kept to the second
+    wait_until(lambda: dt.datetime.now(dt.UTC) > moment, "the moment has passed")
+    with ReplicatedDict(path) as d:
+        d["k"] = 3
+    for number, (at, level) in enumerate({2: OLDEST.level, moment: OLDEST.level, 3: LEVEL}.items()):
+        ReplicatedDict.restore(path, tmp_path / str(number), at=at)
+        assert level_of(tmp_path / str(number)) == level
+
+
+@SHARES
+def test_a_program_holds_the_level_of_a_node_that_it_shares(path):
+    """The node was started without the option."""
+    with ReplicatedDict(path, share=True) as first, ReplicatedDict(path, share=True, options=HELD):
+        first["k"] = 3
+        wait_until(lambda: "has max_feature_level" in str(first.status().level_waits_for), "the level is held")
+
+
+@SHARES
+def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch):
+    """So one short script that forgets the option doesn't raise the level."""
+    monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    with monkeypatch.context() as two_hours_ago:
+        two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
+        ReplicatedDict(path, share=True, options=HELD, timeout=60).close()
+    ReplicatedDict(path, share=True, timeout=60).close()
+    assert level_of(path) == OLDEST.level
+
+
+def test_a_url_can_hold_the_level(tmp_path):
+    """Many applications can be given nothing else."""
+    url = f"replidict://{tmp_path.as_posix()}?share=false&max_feature_level={OLDEST.level}"
+    with open_dict(**parse_url(url)) as d:
+        assert d.status().feature_level == OLDEST.level
