@@ -112,6 +112,7 @@ class Reader(Generic[Given]):
         Raises the error that stopped the node, if it has stopped.
         """
         self._copy, self._decode, self._wake = core.copy, core.codec.decode, wake
+        self._codec = core.codec
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
         self._is_closed = False
@@ -224,7 +225,6 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 if not resync:
                     raise
                 self.wants_state, self._read_up_to = True, after
-        self._codec = core.codec
         self.cursor = self._copy.cursor(interest, wake)
 
     @property
