@@ -5,13 +5,17 @@ from __future__ import annotations
 import datetime as dt
 import os
 import sqlite3
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from replidict.archive.files import local_time
+from replidict.archive.files import listing, local_time
+from replidict.archive.parts import parts_of
+from replidict.archive.places import Folder
 from replidict.archive.replay import Replay, When, check_when, describe_state, reading, state_at
 from replidict.archive.sources import backup_at
+from replidict.errors import StorageError
 from replidict.machine.codec import Codec
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import schema, snapshot
@@ -35,6 +39,9 @@ def restore(
     """Create a node at `path` with the state that an archive had at a revision or time, as `snapshot.restore` does for
     a backup. Raises `HistoryLost` or `StorageError`."""
     check_when(when)
+    with suppress(OSError):  # creating the node reports that
+        if parts_of(Folder(path)) or any(listing(os.listdir(path))):
+            raise StorageError(f"{path} is an archive, and a node in it would hide that. Give an empty directory")
     if when is None and (backup := backup_at(location)):
         revision, origin = snapshot.restore(backup, path, address, progress), snapshot.describe(backup).origin
         assert origin is not None

@@ -238,13 +238,15 @@ class _NodeContents(Contents):
                 db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
                 files = self._read(db)
                 cluster_id = schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id
+                has_rows = schema.has_system_rows(schema.format_of(db))
+                rows = dict(db.execute("SELECT name, data FROM kept WHERE name = 'identity'")) if has_rows else {}
         except (KeyError, schema.Damage, *FAILURES) as error:
             raise StorageError(
                 f"{file}: can't be read: {error}. To use the history without its newest changes, make a copy of the "
                 "directory that lacks this file"
             ) from error
         super().__init__(Folder(path), files)
-        self.owner = Owner("", cluster_id)
+        self.owner = Owner(identity_in(rows), cluster_id)
 
     @override
     def check_owner(self, owner: Owner, where: str) -> None:

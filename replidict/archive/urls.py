@@ -6,11 +6,14 @@ Rules:
 2. A URL may contain credentials, before the host or in its query. Messages show neither, also if a driver quotes them.
 3. Nothing is cached, because other processes change the archive.
 4. An object store shows a file only once it is complete. Elsewhere, a file is written under another name, and renamed.
-5. After an error, the driver is replaced. The new one connects again, and reads its credentials again.
+5. After an error, the driver is replaced. The new one connects again, and reads its credentials again. The driver
+   of an object store reconnects by itself and takes over 10 MiB, so it is replaced only now and then, or once the
+   credentials for S3 have changed.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import secrets
@@ -28,6 +31,7 @@ from typing_extensions import override
 from replidict.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.errors import StorageError
 from replidict.runtime.paths import expand_home
+from replidict.runtime.threads import clock
 from replidict.storage.directory import absolute, describe_error
 
 S3 = ("s3", "s3a")
@@ -43,6 +47,9 @@ _PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko")
 
 CHUNK_BYTES = 8 * 1024 * 1024
 """How much of a file is sent to an object store at a time. By default, s3fs holds ten chunks of 50 MiB in memory."""
+
+REPLACE_AFTER = 300.0
+"""For how many seconds the driver of an object store is kept in spite of errors."""
 
 _PUBLIC_OPTIONS = ("endpoint_url", "profile", "key_filename", "host_key_policy", "username", "account_name", "project")
 # These options are strings even if they consist of digits.
@@ -146,6 +153,8 @@ class _FileSystem:
             self._url = self.shown
             self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
         self._opened: tuple[Any, str] | None = None
+        self._opened_at: float | None = None
+        self._credentials: object = None  # `_aws_settings` at that time
 
     def _connect(self) -> tuple[Any, str]:
         import fsspec
@@ -162,8 +171,19 @@ class _FileSystem:
             options["loop"] = driver_loop()
         if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):
             options.setdefault("max_concurrency", 1)  # each concurrent request has a buffer
+        if self.protocol in OBJECT_STORES:
+            if self._opened_at is not None:
+                gc.collect()  # the last driver has reference cycles, and a large process rarely collects those
+            self._opened_at = clock()
+            self._credentials = _aws_settings()
         files, root = fsspec.url_to_fs(self._url, **options)
         return files, root.rstrip("/")
+
+    def _is_worth_replacing(self) -> bool:
+        """Whether a driver that has failed should be replaced (rule 5)."""
+        if self._opened_at is None or clock() >= self._opened_at + REPLACE_AFTER:
+            return True
+        return self._credentials != _aws_settings()
 
     def _disconnect(self) -> None:
         opened, self._opened = self._opened, None
@@ -187,11 +207,21 @@ class _FileSystem:
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             kind, text = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError, describe_error(error)
-        if kind is OSError:
+        if kind is OSError and self._is_worth_replacing():
             self._disconnect()
         for hidden in reversed(self._hidden):
             text = text.replace(hidden, "***")
         raise kind(text) from None
+
+
+def _aws_settings() -> object:
+    """Return a value that changes with the variables and files from which s3fs reads fixed credentials."""
+    found: list[object] = [hash(pair) for pair in os.environ.items() if pair[0].startswith("AWS_")]
+    for variable, default in (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")):
+        with suppress(OSError):
+            status = os.stat(os.path.expanduser(os.environ.get(variable, f"~/.aws/{default}")))
+            found.append((status.st_ino, status.st_size, status.st_ctime_ns))
+    return found
 
 
 def _import_driver(protocol: str, name: str) -> None:

@@ -306,11 +306,14 @@ def _compare_with_archive(found: Survivors, archive: str, address: str) -> None:
         click.echo(f"Warning: {problem}", err=True)
         return
     click.echo(f"Archive: {state.describe()}")
-    if state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id)):
-        is_ahead = (state.term, state.applied_index) > (chosen.last_term, chosen.last_index)
-    else:  # one of the two clusters was restored or recovered from the other
-        is_ahead = state.revision > chosen.last_revision
-    if is_ahead:
+    if not state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id)):
+        if state.revision > chosen.last_revision:  # each restore raises the revision
+            raise ReplidictError(
+                f"this cluster has been restored or recovered already, and its successor has uploaded to "
+                f"{state.source.name}. Nothing was changed. If that was only a trial copy, move its folder out of the "
+                "archive, and run this again. To recover these disks in any case, add --ignore-archive"
+            )
+    elif (state.term, state.applied_index) > (chosen.last_term, chosen.last_index):
         raise ReplidictError(
             f"the archive {shown(archive)} is ahead of these disks, so nothing was changed. To keep its writes, run "
             f"`{restore_command(archive, chosen.path, address)}` instead, start the node with that directory, and have "

@@ -78,7 +78,10 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
     hint_at_prefix(key or prefix, f"--prefix {shlex.quote((key or prefix or '').rstrip('*'))}")
     wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
     if key is not None:
-        wanted = {canonical_key_of(read(key, literal_key))}.__contains__
+        try:
+            wanted = {canonical_key_of(read(key, literal_key))}.__contains__
+        except TypeError as error:
+            raise click.UsageError(f"{key!r} can't be a key: {error}") from None
     with tempfile.TemporaryFile("w+", encoding="utf-8") as lines:
         listing = _Listing(lines, wanted, key is None, as_json)
         with progress("Reading") as show:
@@ -203,7 +206,7 @@ def revert(
             )
         if not dry_run:
             if plan.differences:
-                click.echo(f"Hint: --at {plan.revision} is the state before this revert", err=True)
+                click.echo(f"Hint: --at {plan.revision} undoes this, in the history of the target", err=True)
             try:
                 with progress("Writing") as show:
                     core.run(plan.write, timeout, show)

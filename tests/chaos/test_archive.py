@@ -109,6 +109,8 @@ def list_with_key(key):
         files.ls("bucket")
 
 pytest.raises(OSError, list_with_key, "old")
+assert place._system._opened is not None, "a new driver for every error would fill the memory"
+pytest.raises(OSError, list_with_key, "new")
 list_with_key("new")
 
 (folder / "large").write_bytes(bytes(6 * urls.CHUNK_BYTES))

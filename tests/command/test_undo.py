@@ -58,6 +58,8 @@ def test_a_dict_without_a_network(tmp_path):
     with ReplicatedDict(tmp_path / "new", options=QUICK) as new:
         assert new[1] == "wrong"
     for arguments, status, message in [
+        (("history", tmp_path / "d", "-k", "[]"), 2, "can't be a key"),
+        (("history", tmp_path / "d"), 2, "either a KEY or --prefix"),
         (("history", tmp_path / "d", "unknown"), 1, "no version of the key"),
         (("revert", tmp_path / "d", "--at", "3d ago"), 1, "It has the revisions 0 to 3"),
         (("revert", tmp_path / "d", "--at", "5ms ago"), 2, "neither a revision"),
@@ -146,6 +148,8 @@ def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     done = run("restore", archive, tmp_path / "new", "--at", 2, "--address", address)
     assert re.search(rf"revision 2 of the cluster \w{{32}}, written at 20.*\n.*new, at {address}", done.stderr)
     write(tmp_path / "new", archive, address)
+    assert "restored or recovered already" in run("recover", tmp_path / "old", "--yes").stderr
+    assert "is an archive" in run("restore", tmp_path / "old", archive).stderr
     listed = run("history", archive, "--prefix", "user")
     changes = ["set user_a", "delete user_a", "set user_b", "set user_a", "delete user_b"]
     assert [" ".join(line.split()[-2:]) for line in listed.stdout.splitlines()[1:]] == changes
