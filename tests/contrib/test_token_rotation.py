@@ -92,13 +92,16 @@ class Site:
         self._visiting.result()
 
 
-def test_a_token_is_replaced_without_a_failed_request(tmp_path):
+def test_a_token_is_widened_and_replaced_without_a_failed_request(tmp_path):
     """A new file and a reload give the workers the new token. Workers still start after the master's was revoked."""
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,), ExitStack() as stack:
         node.update({"flags/old": 1, "flags/added": 1, "flags/new": 1})
         (tmp_path / "token").write_text(node.create_token("old", read="flags/old", write=WRITES))
         site = Site(stack, tmp_path, node)
         site.shows("old")
+
+        node.update_token("old", read=["flags/old", "flags/added"])
+        site.shows("old", "added")
 
         (tmp_path / "token").write_text(node.create_token("new", read="flags/new", write=WRITES))
         site.reload()

@@ -259,6 +259,14 @@ def test_adapters_with_a_dict_of_their_own_read_their_token_again(node, tmp_path
         wait_until(all_work, "all adapters work again")
 
 
+def test_an_adapter_goes_on_when_its_token_is_narrowed(node):
+    """It connects again with the same text, and no call fails or counts twice."""
+    cache = ReplidictCache(connect=node.status().address, token=node.create_token("app", write=""), timeout=60)
+    assert cache.inc("n") == 1
+    node.update_token("app", write=["cachelib/", "replidict.expires/cachelib/"])
+    assert cache.inc("n") == 2
+
+
 def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):
     """The token ends after the call has chosen its connection."""
     cache = django.ReplidictCache(url_with(node, tmp_path, node.create_token("old", write="")), {})
