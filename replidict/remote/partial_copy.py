@@ -13,6 +13,8 @@ Rules:
 6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
 7. With an access token, the copy has only what that may read. New rights take effect with the update that has their
    keys. If the token has ended or lost a right, the copy stops.
+8. Sending a read and receiving its answer change nothing else. So if that is all that has happened, a step is *short*,
+   and leaves the link, the leases and the writes alone.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from msgspec.structs import replace as replace_in
 from typing_extensions import override
 
 from replidict.copy import effects as fx
+from replidict.copy.loop import LONGEST_PAUSE
 from replidict.copy.queries import pack_text
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import AccessDenied, ReadTimeout, ReplidictError
@@ -73,7 +76,14 @@ class PartialCopy(RemoteCopy):
 
     @override
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
-        super()._begin(machine, link, wake)
+        def wake_for_full_step() -> None:
+            self._needs_full_step = True
+            wake()
+
+        self._needs_full_step = True
+        self._has_answered = self._was_short = False
+        self._due = -inf  # when the next full step is due
+        super()._begin(machine, link, wake_for_full_step)
         self.prefixes, self.access = self._wanted, None  # a forked child may have another token
         self._next_number = count(1).__next__
         self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
@@ -213,6 +223,12 @@ class PartialCopy(RemoteCopy):
 
     @override
     def step(self) -> None:
+        is_for_reads, self._has_answered = self._has_answered or self.reads.new, False
+        self._was_short = bool(is_for_reads) and not self._needs_full_step and self.link.clock() < self._due
+        if self._was_short:  # rule 8
+            self.reads.step()
+            return
+        self._needs_full_step = False
         if self._token_ended is not None:
             raise self._token_ended
         self.before_sending()
@@ -221,7 +237,12 @@ class PartialCopy(RemoteCopy):
 
     @override
     def idle_until(self) -> float:
-        return -inf if self._must_subscribe else super().idle_until()
+        if not self._was_short:
+            due = -inf if self._must_subscribe else super().idle_until()
+            self._due = min(due, self.link.clock() + LONGEST_PAUSE)
+        elif (connection := self.link.connection) is None or connection.dead:
+            self._due = -inf
+        return -inf if self._needs_full_step or (self.reads.new and self.reads.waiting) else self._due
 
     @override
     def _hide_expired(self) -> bool:
@@ -234,13 +255,18 @@ class PartialCopy(RemoteCopy):
         super().on_disconnected()
         self._update = []
         self._waits_for_level = False
+        self._needs_full_step = True
         self.reads.on_disconnected()
         self._watches.on_disconnected()
 
     @override
     def on_message(self, message: msg.ForCopy) -> None:
         if isinstance(message, msg.Effects):
-            for effect in decoded(fx.decode_effects, message.effects):
+            effects = decoded(fx.decode_effects, message.effects)
+            if len(effects) == 2 and self._take_lone_answer(*effects):
+                return
+            self._needs_full_step = True
+            for effect in effects:
                 if type(effect) is fx.Page:
                     self.reads.on_page(effect)
                 elif type(effect) is fx.Progress:
@@ -249,6 +275,7 @@ class PartialCopy(RemoteCopy):
                 else:
                     self._update.append(effect)
             return
+        self._needs_full_step = True
         if isinstance(message, msg.Granted):
             self._granted = message
         elif isinstance(message, msg.TokenEnded):
@@ -299,17 +326,24 @@ class PartialCopy(RemoteCopy):
             f"because {self.feature_level.waits_for or 'its last upgrade is not finished'}"
         )
 
+    def _take_lone_answer(self, answer: fx.Effect, progress: fx.Effect) -> bool:
+        """The short path for an update that has nothing but an answer. Returns False for any other."""
+        if type(answer) is not fx.Answer or type(progress) is not fx.Progress or not self.reads.is_served:
+            return False
+        if self._update or self._granted or progress.is_whole or progress.system_rows is not None:
+            return False
+        if progress.index != self.machine.applied_index:
+            self.machine.mirror({}, progress.revision)
+            self._note_progress(progress)
+            self._watches.on_update([], [], progress.revision)
+        self._has_answered = True
+        self.reads.on_answer(answer)
+        return True
+
     def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
         machine = self.machine
         if progress.index < machine.applied_index and self.has_state:
             raise WireError("protocol", "an update that is older than this copy")
-        is_routine = self.reads.is_served and not (progress.is_whole or progress.system_rows or self._granted)
-        if is_routine and len(update) == 1 and type(update[0]) is fx.Answer:  # the short path of a plain read
-            machine.mirror({}, progress.revision)
-            self._note_progress(progress)
-            self._watches.on_update([], [], progress.revision)
-            self.reads.on_answer(update[0])
-            return
         access = self._take_rights()
         if self._token_ended is None:
             self._apply_effects(update, progress, access)

@@ -58,7 +58,7 @@ class WatchChecks:
         assert isinstance(results, list)
         for operation, result in zip(batch.operations if results else [], results, strict=True):
             self._expired(ended)
-            if isinstance(operation, cmd.Fenced):
+            if isinstance(operation, cmd.Fenced | cmd.AsToken):
                 operation = operation.operation
             if isinstance(operation, cmd.Expiring):
                 operation = operation.operation

@@ -190,7 +190,7 @@ class Client:
                 "update", None, tuple((key, marker) for key in keys),
                 cmd.Update([(encode_key(key), value) for key in keys]),
             )  # fmt: skip
-        elif kind == "poison":
+        elif kind == "poison" and not self._machine.node.proposals.has_token:  # a token's never reaches the log
             self.write("poison", None, None, cmd.Put(b"\xc1", value))
         else:
             self.write("set", key, marker, cmd.Put(encoded, value))

@@ -183,10 +183,11 @@ class User:
         """Make a plain read through the node, unless the last one is still under way (rule 3)."""
         if self._copy.prefixes is None or self._is_asking:
             return
-        prefix, seen = self._rng.choice((None, "b", "ttl")), self._seen
+        prefix, seen = self._rng.choice((None, None, "b", "ttl")), self._seen
         if prefix is None:
-            query = Find([*map(encode_key, dict.fromkeys(self._keys))])
-            interest = Interest(frozenset(map(canonical_key_of, self._keys)))
+            keys = self._rng.choice((self._keys, [self._rng.choice(self._keys)]))  # one key takes the short path
+            query = Find([*map(encode_key, dict.fromkeys(keys))])
+            interest = Interest(frozenset(map(canonical_key_of, keys)))
         else:
             query, interest = Pairs(pack_text(prefix)), Interest(prefix=prefix)
 

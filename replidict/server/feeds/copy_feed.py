@@ -201,6 +201,8 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a message that only a partial copy may send")
         try:
             if isinstance(message, msg.AskQuery):
+                if self._can_feed(process) and effects.answer_at_once(message):
+                    return
                 effects.ask(message)
             elif isinstance(message, msg.Subscribe):
                 effects.subscribe(message)

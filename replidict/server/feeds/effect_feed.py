@@ -225,6 +225,18 @@ class EffectFeed(Feed):
         """Accept a query."""
         self._queries.ask(message)
 
+    def answer_at_once(self, message: msg.AskQuery) -> bool:
+        """The short path for a plain read of one key: if there is nothing else to report, send an update that has only
+        the answer. Returns False if the query has to go through `ask`."""
+        self._follow_history()
+        if self._has_news or self._update is not None or not self._has_room():
+            return False
+        if (answer := self._queries.look_up(message)) is None:
+            return False
+        self._index = self._machine.applied_index
+        self._send([answer, self._progress(is_whole=False)])
+        return True
+
     def cancel(self, numbers: Iterable[int]) -> None:
         """End watches, pins and queries."""
         unpinned = set()
@@ -387,20 +399,18 @@ class EffectFeed(Feed):
                 rest = stream
                 break
         if chunk:
-            self._connection.send(msg.encode(msg.Effects(fx.encode_effects(chunk))))
+            self._send(chunk)
         return rest, size
+
+    def _send(self, effects: list[fx.Effect]) -> None:
+        self._connection.send(msg.encode(msg.Effects(fx.encode_effects(effects))))
 
     # -- updates ------------------------------------------------------------------------------------------------------
 
     def _begin_update(self) -> Stream:
         """Collect everything that the update needs from the present state (rule 2)."""
-        machine, history = self._machine, self._node.history
-        if history.waiters.opened:
-            history.follow()
-            history.wake()
-        if not self._has_news:  # the short path of a plain read
-            self._index = machine.applied_index
-            return iter([*self._queries.take_answers(), self._progress(is_whole=False)])
+        machine = self._machine
+        self._follow_history()
         streams, is_whole = self._keys_of_update()
         keys, self._changed_keys = self._changed_keys, {}
         streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
@@ -410,6 +420,13 @@ class EffectFeed(Feed):
         rest.append(self._progress(is_whole))
         self._outcomes, self._has_news, self._index = [], False, machine.applied_index
         return chain(*streams, rest)
+
+    def _follow_history(self) -> None:
+        """Have the taps hear of the latest changes."""
+        history = self._node.history
+        if history.waiters.opened:
+            history.follow()
+            history.wake()
 
     def _pieces_of(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
         """Take the new pieces of the history for these taps. Returns None if some were dropped."""
@@ -534,7 +551,7 @@ class EffectFeed(Feed):
     def _progress(self, is_whole: bool) -> fx.Progress:
         machine, feeds = self._machine, self._feeds
         coordination, locks = machine.coordination, machine.coordination.locks
-        settings, rows = [*map(machine.system_rows.get, SETTINGS)], None
+        settings, rows = [*map(machine.system_rows.encoded.get, SETTINGS)], None
         if settings != self._settings:
             self._settings = settings
             rows = {name: data for name, data in zip(SETTINGS, settings, strict=True) if data is not None}

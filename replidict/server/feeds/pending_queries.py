@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from replidict.copy import effects as fx
 from replidict.copy.calls import is_current
-from replidict.copy.queries import Pairs, Query, check_texts, decode_query, unpack_text
+from replidict.copy.queries import Find, Pairs, Query, check_texts, decode_query, unpack_text
 from replidict.copy.reads import Read
 from replidict.errors import ReplidictError
 from replidict.machine.key_range import range_after
@@ -38,6 +38,9 @@ logger = Logger(__name__)
 
 PENDING_MAX = 10_000
 """A process is disconnected if it has this many queries or batches whose answers it has not been sent."""
+
+LOOKUP_BYTES = 1024
+"""A longer query is not decoded to see whether it can take the short path."""
 
 
 class PendingQueries:
@@ -86,6 +89,16 @@ class PendingQueries:
                 self._node.engine.needs_replication = True  # a full step is not needed
         except ReplidictError as error:  # the node is read-only
             read.answer(error)
+
+    def look_up(self, message: msg.AskQuery) -> fx.Answer | None:
+        """Answer a plain read of one key. Returns None for any other query, and for one that fails."""
+        if message.linearizable or len(message.query) > LOOKUP_BYTES:
+            return None
+        query = decode_query(message.query)
+        if type(query) is not Find or len(query.keys) != 1 or query.expected is not None:
+            return None
+        answer = self._answer(message.number, query)
+        return answer if answer.error is None else None
 
     def cancel(self, number: int) -> None:
         """Forget a query, if there is one with this number."""

@@ -210,11 +210,10 @@ class TokenFeed(EffectFeed):
         return len(backlogs) < BACKLOGS_MAX
 
     @override
-    def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
-        sent = super()._send_chunk(stream)
+    def _send(self, effects: list[fx.Effect]) -> None:
+        super()._send(effects)
         if self._connection.full:
             self._allowance.backlogs[self._connection] = self._node.engine.clock()
-        return sent
 
     @property
     @override

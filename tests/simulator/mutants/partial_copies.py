@@ -136,6 +136,18 @@ def updates_have_all_copied_changes() -> Replacements:
     yield EffectFeed, "_changes_of_copy", changes_of_copy
 
 
+@mutant("effect_feed 2", 40, connected=True)
+def lone_answers_advance_the_revision() -> Replacements:
+    """On the short path, a caller gets an answer that is newer than the revision of its process."""
+
+    def take_lone_answer(self, answer, progress):
+        is_progress = isinstance(progress, fx.Progress)
+        return is_progress and original(self, answer, replace(progress, index=self.machine.applied_index))
+
+    original = PartialCopy._take_lone_answer
+    yield PartialCopy, "_take_lone_answer", take_lone_answer
+
+
 @mutant("remote_copy 2", 40, connected=True)
 def no_updates_from_a_node_that_is_behind() -> Replacements:
     """After a failover, a process goes back in time."""
