@@ -394,10 +394,8 @@ def test_all_is_complete() -> None:
 
 
 def test_init_only_names() -> None:
-    """The `__init__` modules of the package and of `aio` contain only a docstring, imports and `__all__`. The package
-    ends with the code that imports `aio` on first use."""
-    assert "def __getattr__" in ast.unparse(parse("").body[-1])
-    for docstring, *rest in (parse("").body[:-1], parse("aio").body):
+    """The modules that export the public names contain only a docstring, imports and `__all__`."""
+    for docstring, *rest in (parse("api.public").body, parse("aio").body):
         assert isinstance(docstring, ast.Expr)
         for node in rest:
             text = ast.unparse(node)

@@ -46,6 +46,20 @@ print(encryptor.decrypt(encryptor.encrypt(b"text")))
         assert output_of(program, address, SECRET) == "False\nb'text'\n"
 
 
+def test_a_command_loads_only_what_it_needs():
+    """`get` needs neither the dict's API nor a node."""
+    command = [sys.executable, "-X", "importtime", "-m", "replidict", "get", "--help"]
+    imported = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
+    assert "replidict.client" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
+
+
+def test_the_command_s_process_has_all_public_names(tmp_path):
+    """It loads them on first use, for instance for a custom codec."""
+    script = tmp_path / "replidict"
+    script.write_text("import replidict; print('Options' in vars(replidict))\nfrom replidict import *\nprint(Options)")
+    assert subprocess.check_output([sys.executable, script], text=True) == "False\n<class 'replidict.Options'>\n"
+
+
 FIRST_USES = {
     "exit": "atexit.register(use)",
     "signal handler": "signal.signal(signal.SIGINT, use); signal.raise_signal(signal.SIGINT)",

@@ -5,26 +5,19 @@ from __future__ import annotations
 import gc
 import logging
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
 from typing_extensions import override
 
-from replidict.command.cluster import add, bench, break_lock, locks, members, remove, status, transfer
-from replidict.command.disk import backup, inspect_node, recover
-from replidict.command.export import export
-from replidict.command.import_file import import_file
-from replidict.command.jobs import jobs
-from replidict.command.keys import delete, get, increment, keys, set_value, watch
-from replidict.command.lock import lock
 from replidict.command.node_options import options_of
 from replidict.command.options import PATH, Protection, bytes_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
-from replidict.command.tokens import token_commands
-from replidict.command.undo import history, restore, revert
 from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
 from replidict.security import is_same
@@ -161,12 +154,68 @@ def serve(
 # The command group `replidict`.
 
 
+_DEFINED_AT = {
+    "serve": "main.serve",
+    "status": "cluster.status",
+    "get": "keys.get",
+    "set": "keys.set_value",
+    "increment": "keys.increment",
+    "delete": "keys.delete",
+    "keys": "keys.keys",
+    "watch": "keys.watch",
+    "export": "export.export",
+    "import": "import_file.import_file",
+    "jobs": "jobs.jobs",
+    "lock": "lock.lock",
+    "locks": "cluster.locks",
+    "break-lock": "cluster.break_lock",
+    "members": "cluster.members",
+    "add": "cluster.add",
+    "remove": "cluster.remove",
+    "transfer": "cluster.transfer",
+    "token": "tokens.token_commands",
+    "backup": "disk.backup",
+    "history": "undo.history",
+    "revert": "undo.revert",
+    "restore": "undo.restore",
+    "recover": "disk.recover",
+    "inspect": "disk.inspect_node",
+    "bench": "cluster.bench",
+}
+"""The module and the function of each command, in the order of the help."""
+
 SILENT = {"set", "delete", "serve", "lock"}
 """Commands that print no result by default, so they also work if standard output is closed."""
 
 
+@cache
+def _load_command(name: str) -> click.Command:
+    module, function = _DEFINED_AT[name].split(".")
+    command: click.Command = getattr(import_module(f"replidict.command.{module}"), function)
+    for each in (command, *(command.commands.values() if isinstance(command, click.Group) else ())):
+        assert each.callback is not None
+        each.callback = errors_as_messages()(each.callback)
+    return command
+
+
+class _LazyCommands(Mapping[str, click.Command]):
+    """The commands by name. Each is imported when it is first needed."""
+
+    @override
+    def __getitem__(self, name: str) -> click.Command:
+        return _load_command(name)
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(_DEFINED_AT)
+
+    @override
+    def __len__(self) -> int:
+        return len(_DEFINED_AT)
+
+
 class _Commands(click.Group):
-    """A command group that lists its commands in the order they were added. If an argument is mistaken for an option,
+    """A command group that lists its commands in their given order. If an argument is mistaken for an option,
     the error explains how to pass it."""
 
     @override
@@ -202,21 +251,14 @@ class _Commands(click.Group):
                 raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80})
+@click.group(
+    cls=_Commands,
+    commands=_LazyCommands(),
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
+)
 @click.version_option(package_name="replidict", message="replidict %(version)s")
 @click.pass_context
 def main(ctx: click.Context) -> None:
     """A dict that survives the loss of the machine it runs on."""
     if ctx.invoked_subcommand not in SILENT:
         require_stdout()
-
-
-_COMMANDS: Sequence[click.Command] = [
-    serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, lock, locks, break_lock,
-    members, add, remove, transfer, token_commands, backup, history, revert, restore, recover, inspect_node, bench,
-]  # fmt: skip
-for _command in [*_COMMANDS, *token_commands.commands.values()]:
-    assert _command.callback is not None
-    _command.callback = errors_as_messages()(_command.callback)
-for _command in _COMMANDS:
-    main.add_command(_command)

@@ -1,0 +1,101 @@
+"""The public names, which programs import from `replidict`."""
+
+from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
+from replidict.api.archive import Archive, Past, Version
+from replidict.api.leadership import Leadership
+from replidict.api.leases import Lease
+from replidict.api.locks import Held, Lock, Semaphore
+from replidict.api.queues import Job, JobCounts, JobInfo, Queue
+from replidict.api.registrations import Registration
+from replidict.api.replicated_dict import ReplicatedDict, SubDict
+from replidict.api.schedules import Schedule
+from replidict.api.streams import Entry, Following, Stream
+from replidict.api.transaction import Transaction
+from replidict.api.views import Versioned
+from replidict.api.watch import Change, Event, Watch
+from replidict.api.workers import Worker
+from replidict.autopilot_state import MemberChange
+from replidict.errors import (
+    AccessDenied,
+    ClosedError,
+    DecodingError,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    HistoryLost,
+    LeaseLost,
+    LockLost,
+    LockTimeout,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    RemovedError,
+    ReplidictError,
+    SecurityError,
+    StorageError,
+    TransactionConflict,
+)
+from replidict.machine.codec import Codec
+from replidict.operations.revert import Reverted
+from replidict.options import Options
+from replidict.security import TLS
+from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.storage.backup import Backup
+from replidict.version import __version__
+
+__all__ = [
+    "AccessDenied",
+    "Archive",
+    "Backup",
+    "Change",
+    "ClosedError",
+    "Codec",
+    "DictFull",
+    "DiskFull",
+    "DecodingError",
+    "EncodingError",
+    "Entry",
+    "Event",
+    "Following",
+    "HistoryLost",
+    "Held",
+    "Job",
+    "JobCounts",
+    "JobInfo",
+    "Leadership",
+    "Lease",
+    "LeaseLost",
+    "Lock",
+    "LockInfo",
+    "LockLost",
+    "LockTimeout",
+    "Member",
+    "MemberChange",
+    "NotCommitted",
+    "Options",
+    "OutcomeUnknown",
+    "Past",
+    "Queue",
+    "ReadTimeout",
+    "Registration",
+    "RemovedError",
+    "ReplicatedDict",
+    "ReplidictError",
+    "Reverted",
+    "Schedule",
+    "SecurityError",
+    "Semaphore",
+    "Status",
+    "StorageError",
+    "Stream",
+    "SubDict",
+    "TLS",
+    "TokenInfo",
+    "Transaction",
+    "TransactionConflict",
+    "Version",
+    "Versioned",
+    "Watch",
+    "Worker",
+    "__version__",
+]
