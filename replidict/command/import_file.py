@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
+import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing, suppress
 from typing import IO
@@ -46,7 +47,7 @@ class Checked:
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.execute("PRAGMA journal_mode = OFF")
-        self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job)")
+        self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job, wall)")
         self.count = 0
         """Whether any entry has the details of a job."""
 
@@ -62,8 +63,8 @@ class Checked:
             key, value = _encoded(entry, prefix, limits)
             canonical = canonical_key(key)
             job = entry.job and msgspec.msgpack.encode(entry.job)
-            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job)
-            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job, entry.wall_ms)
+            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
             self.count += 1
             if self.count % ROWS == 0:
                 yield
@@ -86,8 +87,11 @@ class Checked:
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
         size = keys = 0
-        for key, value, ttl, job in self._db.execute(f"SELECT key, value, ttl, job FROM entry {where} ORDER BY rowid"):
-            entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails))
+        rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
+        for key, value, ttl, job, wall_ms in rows:
+            if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
+                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
+            entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails), wall_ms)
             length, weight = entry.size, weight_of(key) if has_token else 1
             if batch and (keys + weight > BATCH or size + length > BATCH_BYTES):
                 yield batch

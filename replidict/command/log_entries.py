@@ -54,6 +54,8 @@ def _operation(operation: cmd.Part) -> str:
             return "popitem"
         case cmd.Expire(ttl_ms=None):
             return f"expire {_field('key', operation.key)} never"
+        case cmd.DatedAdd(ttl_ms=int()) | cmd.DatedIncrement(ttl_ms=int()):
+            return f"{words}, for {_field('ttl_ms', operation.ttl_ms)} if new"
         case cmd.Expiring(ttl_ms=ttl_ms, lease=lease):
             for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
             return words + for_how_long + ("" if lease is None else f" with lease {lease}")

@@ -31,6 +31,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine.access.rights import Access, Touch
+from replidict.machine.commands import DatedPut
 from replidict.machine.outcomes import Changes, Item, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
@@ -312,6 +313,15 @@ class DictCopy(ABC):
     def lock_names(self) -> Collection[str]:
         """The names of the locks that are held or waited for."""
         return self.machine.coordination.locks.by_name.keys()
+
+    @property
+    def keeps_wall_deadlines(self) -> bool:
+        """Whether the cluster is known to be at a feature level at which a ttl can have a wall-clock deadline."""
+        return self.machine.level >= DatedPut.level
+
+    def wall_deadline_of(self, item: Item) -> int:
+        """Return the Unix time in milliseconds at which an adapter's entry ends, or 0 if its ttl has no such time."""
+        return item.wall_ms if type(item) is Row else self.machine.coordination.leases.wall_deadline(item.position)
 
     def deadline_of(self, row: Item) -> int | None:
         """Return when a key expires that was read from a partial copy or through its node, or None if it never does."""

@@ -32,6 +32,8 @@ class Row(SentItem, frozen=True, gc=False, array_like=True, tag=1):
     """The lease with which the key expires. In an answer, `deadline` accounts for that, too."""
     job: JobRecord | None = None
     """The job that the key belongs to, if that was asked for."""
+    wall_ms: int = 0
+    """The Unix time at which an adapter's entry ends, or 0."""
 
 
 class WatchEvent(KeyChange, frozen=True, gc=False, array_like=True, tag=2):

@@ -41,6 +41,8 @@ class ExpiringKey(Deadline, frozen=True, order=True, gc=False):
     key: Hashable
     lease_id: int
     """The key's lease, or `NO_LEASE`."""
+    wall_ms: int
+    """The Unix time at which an adapter's entry ends, or 0. Only the operations in `commands.Dated` act on it."""
 
     @property
     def lease(self) -> int | None:

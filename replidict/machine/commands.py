@@ -764,7 +764,16 @@ class Expiring(_Wrapper, frozen=True, tag=11):
         return self.ttl_ms is not None
 
 
-KeyWrite: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
+class DatedPut(Expiring, frozen=True, tag=100):
+    """Within a transaction, store a value whose ttl also ends by the wall clock, at the Unix time `wall_ms`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="{operation}", touches=touches.nothing, uses=("lease",), opens=(), is_write=False)
+    operation: Put
+    wall_ms: int
+
+
+KeyWrite: TypeAlias = Put | Delete | Increment | Expiring | DatedPut | Rewrite | FinishJob
 """The writes of a transaction that name their key."""
 
 Write: TypeAlias = KeyWrite | Enqueue | ImportJob
@@ -798,6 +807,53 @@ class Expire(_KeyOperation, frozen=True, tag=13):
     @override
     def needs_time(self) -> bool:
         return self.ttl_ms is not None
+
+
+class DatedExpire(Expire, frozen=True, tag=101):
+    """An `Expire` that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="expire {key} in {ttl_ms}", touches=touches.key, uses=(), opens=(), is_write=True)
+    now_ms: int
+
+
+class DatedAdd(Add, frozen=True, tag=102):
+    """An `Add` with an optional ttl that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="add {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
+    ttl_ms: int | None
+    now_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class DatedIncrement(Increment, frozen=True, tag=103):
+    """An `Increment` with an optional ttl for a new key that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="increment {key} by {by}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
+    ttl_ms: int | None
+    now_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+Dated: TypeAlias = DatedExpire | DatedAdd | DatedIncrement
+"""The operations that carry their caller's Unix time, `now_ms`. If the wall-clock deadline of their key is not after
+that time, the key expires first. A ttl that they set also ends at `now_ms + ttl_ms`. No other key is affected, so a
+caller with a wrong clock harms only what it may write anyway."""
 
 
 class OpenLease(_Operation, frozen=True, tag=14):
@@ -995,6 +1051,9 @@ OwnOperation: TypeAlias = (
     | RevokeToken
     | RefusedWrite
     | Expire
+    | DatedExpire
+    | DatedAdd
+    | DatedIncrement
     | OpenLease
     | RenewLeases
     | EndLeases

@@ -399,6 +399,11 @@ class KeyMap:
             return None
         return by_actual_keys(copied, self.plain)
 
+    def has_ended(self, key: Hashable, now_ms: int) -> bool:
+        """Whether the map has this canonical key, with a wall-clock deadline at or before this Unix time."""
+        item = self.items.get(key)
+        return item is not None and 0 < self.coordination.leases.wall_deadline(item.position) <= now_ms
+
     def count(self) -> int:
         """The number of keys."""
         while True:

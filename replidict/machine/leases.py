@@ -55,6 +55,7 @@ class _LeaseRow(msgspec.Struct, array_like=True):
 class _DeadlineRow(msgspec.Struct, array_like=True):
     deadline: int | None
     lease: int | None
+    wall_ms: int = 0  # left out if it is 0, as before feature level 6
 
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -63,7 +64,8 @@ _decode_deadline = msgspec.msgpack.Decoder(_DeadlineRow).decode
 
 def encode_deadline(record: ExpiringKey) -> bytes:
     """Return the row with a key's deadline and lease."""
-    return _pack((None if record.at == NEVER else record.at, record.lease))
+    row = (None if record.at == NEVER else record.at, record.lease)
+    return _pack((*row, record.wall_ms) if record.wall_ms else row)
 
 
 class LoadedDeadlines:
@@ -90,7 +92,7 @@ class LoadedDeadlines:
             if position in keys:
                 key, records = keys[position], self.expiring
                 position = items[key].position  # the same number, in an int that exists already
-            record = ExpiringKey(at, position, key, NO_LEASE if row.lease is None else row.lease)
+            record = ExpiringKey(at, position, key, NO_LEASE if row.lease is None else row.lease, row.wall_ms)
             same = known.get(position)
             records[position] = same if same is not None and same == record else record
 
@@ -177,25 +179,25 @@ class LeaseTable:
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 
-    def attach(self, item: Item, key: Hashable, ttl_ms: int | None, lease: int | None) -> None:
+    def attach(self, item: Item, key: Hashable, ttl_ms: int | None, lease: int | None, wall_ms: int = 0) -> None:
         """Give a ttl and a lease to a key that has neither, because it has just been stored."""
         if lease is not None:
             record = self.open[lease]
             record.keys[item.position] = None
             record.descending.clear()
-            self._put(item, key, ttl_ms, lease)
+            self._put(item, key, ttl_ms, lease, wall_ms)
         elif ttl_ms is not None:
-            self._put(item, key, ttl_ms, NO_LEASE)
+            self._put(item, key, ttl_ms, NO_LEASE, wall_ms)
 
-    def expire(self, item: Item, key: Hashable, ttl_ms: int) -> None:
+    def expire(self, item: Item, key: Hashable, ttl_ms: int, wall_ms: int) -> None:
         """Set a new ttl for a key, counted from now. The key keeps its lease."""
         present = self.expiring.get(item.position)
-        self._put(item, key, ttl_ms, NO_LEASE if present is None else present.lease_id)
+        self._put(item, key, ttl_ms, NO_LEASE if present is None else present.lease_id, wall_ms)
 
-    def _put(self, item: Item, key: Hashable, ttl_ms: int | None, lease_id: int) -> None:
+    def _put(self, item: Item, key: Hashable, ttl_ms: int | None, lease_id: int, wall_ms: int) -> None:
         at = NEVER if ttl_ms is None else min(self._clock.now + ttl_ms, LATEST)
         self.replaced.setdefault(item.position, self.expiring.get(item.position))
-        self._clock.keys.put(ExpiringKey(at, item.position, item.share_key(key), lease_id))
+        self._clock.keys.put(ExpiringKey(at, item.position, item.share_key(key), lease_id, wall_ms))
 
     def detach(self, position: int) -> None:
         """Forget the deadline and the lease of a key that was removed or made permanent."""
@@ -232,8 +234,13 @@ class LeaseTable:
         at = expiring.at if of_lease is None else min(expiring.at, of_lease.at)
         return None if at == NEVER else at
 
+    def wall_deadline(self, position: int) -> int:
+        """Return the `wall_ms` of a key, or 0 if it has none."""
+        expiring = self.expiring.get(position)
+        return 0 if expiring is None else expiring.wall_ms
+
     def copy(self) -> LeaseTable:
-        """Return a snapshot of the deadlines. Any thread may call `deadline` on the snapshot."""
+        """Return a snapshot of the deadlines. Any thread may call `deadline` and `wall_deadline` on it."""
         clock = ClusterClock()
         clock.keys.entries, clock.leases.entries = self._clock.keys.entries.copy(), self._clock.leases.entries.copy()
         return LeaseTable(clock, set())

@@ -27,6 +27,7 @@ from replidict.machine import outcomes, queue_operations, term_ids
 from replidict.machine.access import guard
 from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.work import BATCH_WORK, work_of
+from replidict.machine.clock import LATEST
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE, SystemRows
 from replidict.machine.custom_codec import LABEL_LEVEL
@@ -408,6 +409,8 @@ class StateMachine(KeyMap):
     def _may_write(self, op: cmd.Operation) -> bool:
         """Whether the conditions of an operation are met. Raises `LeaseLost` if its lock or lease is gone."""
         match op:
+            case cmd.DatedAdd() if self.has_ended(canonical_key(op.key), op.now_ms):
+                return True
             case cmd.Add() | cmd.SetDefault():
                 return canonical_key(op.key) not in self.items
             case cmd.Replace():
@@ -593,12 +596,12 @@ class StateMachine(KeyMap):
             self.store(key, op.key, value, keeps=True)
         return value
 
-    def _increment_expiring(self, op: cmd.IncrementExpiring) -> cmd.Result:
+    def _increment_expiring(self, op: cmd.IncrementExpiring | cmd.DatedIncrement, wall_ms: int = 0) -> cmd.Result:
         key = canonical_key(op.key)
         is_new = key not in self.items
         value = self._increment(op)
         if is_new and isinstance(value, bytes):
-            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None)
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
         return value
 
     # -- operations for expiry and fencing --
@@ -614,11 +617,25 @@ class StateMachine(KeyMap):
             leases.attach(self.items[key], key, op.ttl_ms, op.lease)
         return result
 
+    def _dated(self, op: cmd.Dated) -> cmd.Result:
+        key = canonical_key(op.key)
+        if self.has_ended(key, op.now_ms):
+            self.coordination.expired += 1
+            self.remove_all([key], "expire")
+        wall_ms = min(max(op.now_ms + (op.ttl_ms or 0), 1), LATEST)
+        if isinstance(op, cmd.DatedExpire):
+            return self._expire(op, wall_ms)
+        if isinstance(op, cmd.DatedIncrement):
+            return self._increment_expiring(op, wall_ms)
+        if is_stored := self._store_if(op):
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
+        return is_stored
+
     def _fenced(self, op: cmd.Fenced) -> cmd.Result:
         self.coordination.locks.check_held(op.name, op.token)
         return _PERFORM[type(op.operation)](self, op.operation)
 
-    def _expire(self, op: cmd.Expire) -> cmd.Result:
+    def _expire(self, op: cmd.Expire, wall_ms: int = 0) -> cmd.Result:
         key = canonical_key(op.key)
         item = self.items.get(key)
         if item is None:
@@ -626,7 +643,7 @@ class StateMachine(KeyMap):
         if op.ttl_ms is None:
             self.coordination.leases.detach(item.position)
         else:
-            self.coordination.leases.expire(item, key, op.ttl_ms)
+            self.coordination.leases.expire(item, key, op.ttl_ms, wall_ms)
         self._retimed.append(key)
         return True
 
@@ -674,6 +691,9 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.AsToken: StateMachine._as_token,
     cmd.RefusedWrite: lambda self, op: op.result,
     cmd.Expire: StateMachine._expire,
+    cmd.DatedExpire: StateMachine._dated,
+    cmd.DatedAdd: StateMachine._dated,
+    cmd.DatedIncrement: StateMachine._dated,
     cmd.CloseSession: lambda self, op: self._close_session(op.session),
     cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._acting_for),
     cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),

@@ -208,7 +208,8 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if value is not None:
             pending[key] = item = keys.make_item(present, key, encoded, value, keeps)
             if expiring is not None:
-                leases.attach(item, key, expiring.ttl_ms, expiring.lease)
+                wall_ms = expiring.wall_ms if type(expiring) is cmd.DatedPut else 0
+                leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)
         elif present is not None:
             pending[key] = None
             keys.note_removal(present)

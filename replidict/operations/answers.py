@@ -65,7 +65,8 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
     leases, value = machine.coordination.leases, item.value if values else b""
     if (expiring := leases.expiring.get(item.position)) is None:
         return Row(item.key, value, item.revision, item.position, None, None, job)
-    return Row(item.key, value, item.revision, item.position, leases.deadline(item.position), expiring.lease, job)
+    deadline = leases.deadline(item.position)
+    return Row(item.key, value, item.revision, item.position, deadline, expiring.lease, job, expiring.wall_ms)
 
 
 def _find(copy: DictCopy, query: q.Find) -> Answer:

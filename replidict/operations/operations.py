@@ -212,6 +212,8 @@ class Modifiers(NamedTuple):
     """The name of the lock, and the token with which it must be held."""
     keep_ttl: bool = False
     """Whether the key keeps its deadline and lease."""
+    wall_ms: int = 0
+    """The Unix time at which the ttl also ends, or 0. Only `storing` uses it."""
 
     def expiring(self, operation: Written) -> Written | cmd.Expiring:
         """Return the write with the ttl and the lease added, if they are set."""
@@ -225,6 +227,8 @@ class Modifiers(NamedTuple):
 
     def storing(self, key: bytes, data: bytes) -> cmd.Put | cmd.Expiring | cmd.Rewrite:
         """Return the write with which a transaction stores a value."""
+        if self.wall_ms:
+            return cmd.DatedPut(cmd.Put(key, data), self.ttl_ms, self.lease, self.wall_ms)
         return cmd.Rewrite(key, data) if self.keep_ttl else self.expiring(cmd.Put(key, data))
 
     def if_at(self, key: bytes, revision: int | None, data: bytes) -> Prepared:
@@ -503,7 +507,7 @@ class Operations(Generic[K, V]):
         def prepare(part: Pairs, size: int) -> Prepared:
             if part and modifiers is PLAIN:
                 return Prepared(cmd.Update(part), size)
-            writes: list[cmd.Write] = [modifiers.expiring(cmd.Put(key, value)) for key, value in part]
+            writes: list[cmd.Write] = [modifiers.storing(key, value) for key, value in part]
             return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
 
         def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
@@ -601,10 +605,15 @@ class Operations(Generic[K, V]):
         default: int | float | Decimal,
         seconds: float,
         ttl: Seconds | None = None,
+        now_ms: int | None = None,
     ) -> Steps[int | float | Decimal]:
-        """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds."""
+        """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds. With
+        `now_ms`, the present Unix time, that ttl also ends by the wall clock."""
         operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
+        ttl_ms = operation.ttl_ms if isinstance(operation, cmd.IncrementExpiring) else None
         if self._values.is_faithful:
+            if now_ms is not None:
+                operation = cmd.DatedIncrement(operation.key, operation.by, operation.default, ttl_ms, now_ms)
             size = len(operation.key) + len(operation.by) + len(operation.default)
             result = yield from waiter.write(Prepared(operation, size), seconds)
             if isinstance(result, bytes):
@@ -623,8 +632,8 @@ class Operations(Generic[K, V]):
         def look() -> Steps[tuple[Prepared, int | float | Decimal]]:
             made = yield from with_sums(waiter, cmd.Transact([], [operation]), self._keyspace, by_full_keys, seconds)
             data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
-            if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
-                created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)
+            if ttl_ms is not None and made.checks[0][1] is None:  # the key is absent
+                created = Modifiers(ttl_ms, wall_ms=now_ms + ttl_ms if now_ms else 0).storing(operation.key, data)
                 made = cmd.Transact(made.checks, [created])
             return Prepared(made, len(operation.key) + len(data)), self._values.decode(key, data)
 

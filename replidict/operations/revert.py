@@ -31,7 +31,7 @@ from replidict.machine.queues import DIGITS
 from replidict.machine.state_machine import StateMachine
 from replidict.operations.answers import asking
 from replidict.operations.keyspace import Keyspace
-from replidict.operations.operations import CHECKED_BYTES, EXPIRING_BYTES
+from replidict.operations.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
 from replidict.operations.queues import adopting
 from replidict.runtime.cancellation import give_up_if_cancelled
 
@@ -138,11 +138,16 @@ class Reverting:
             if row.lease is not None:
                 continue
             deadline = self._past.coordination.leases.deadline(item.position)
+            is_redated = row.wall_ms != self._wall_deadline(waiter, item)
             if not self._can_come_back(item, now):
                 if not _same_value(item, row):
                     self.differences.append(Deviation(row.key, None, row.revision))
-            elif not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
+            elif is_redated or not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
                 self.differences.append(Deviation(item.key, item, row.revision, len(item.value) < len(row.value)))
+
+    def _wall_deadline(self, waiter: Waiter, item: Item) -> int:
+        """Return the wall-clock deadline of an earlier key, or 0 if it had none or the cluster can't keep it."""
+        return self._past.coordination.leases.wall_deadline(item.position) if waiter.copy.keeps_wall_deadlines else 0
 
     def _can_come_back(self, item: Item, now: int) -> bool:
         """Whether an earlier key had no lease, and would not have expired by `now` (rule 2)."""
@@ -188,7 +193,7 @@ class Reverting:
             if prefix in series:  # the stream or queue may have been destroyed since
                 yield from adopting(waiter, prefix, series[prefix].jobs, seconds)
         while part:
-            writes = [write for each in part for write in self._writes(each)]
+            writes = [write for each in part for write in self._writes(waiter, each)]
             changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)
             if not isinstance(changed, list):
                 return
@@ -197,16 +202,17 @@ class Reverting:
             leased = {canonical_key(row.key) for row in rows if row.lease is not None}
             part, checks = [each for each in part if canonical_key(each.key) not in leased], []
 
-    def _writes(self, difference: Deviation) -> Iterator[cmd.Write]:
+    def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
         item, coordination = difference.then, self._past.coordination
         if item is None:
             yield cmd.Delete(difference.key)
             return
-        put, deadline = cmd.Put(item.key, item.value), coordination.leases.deadline(item.position)
+        deadline = coordination.leases.deadline(item.position)
         job = coordination.queues.jobs.get(item.position)
         if job is not None and difference.now is not None:
             yield cmd.Delete(item.key)  # or the job that has this number now would keep its state
-        yield put if deadline is None else cmd.Expiring(put, max(deadline - self._past_now(), 1), None)
+        ttl_ms = None if deadline is None else max(deadline - self._past_now(), 1)
+        yield Modifiers(ttl_ms, wall_ms=self._wall_deadline(waiter, item)).storing(item.key, item.value)
         if job is not None:
             rest_ms = max(job.due - self._past_now(), 0) if job.state == "delayed" else 0
             yield cmd.ImportJob(

@@ -164,12 +164,14 @@ class JobDetails(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
 
 class EncodedEntry(msgspec.Struct, frozen=True, array_like=True):
     """A key and its value. `value` is None if the key was removed while the keys were being listed. `ttl` is the number
-    of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job."""
+    of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job. `wall_ms` is
+    the Unix time at which an adapter's entry ends, or 0."""
 
     key: bytes
     value: bytes | None
     ttl: float | None = None
     job: JobDetails | None = None
+    wall_ms: int = 0
 
     @property
     def size(self) -> int:

@@ -529,7 +529,8 @@ class RequestHandler:
             writes: list[cmd.Write] = []
             for (key, value), entry in zip(encoded, entries, strict=True):
                 ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
-                writes.append(Modifiers(ttl_ms).expiring(cmd.Put(key, value)))
+                wall_ms = entry.wall_ms if self._node.keeps_wall_deadlines else 0
+                writes.append(Modifiers(ttl_ms, wall_ms=wall_ms).storing(key, value))
             operation = cmd.Transact([], [*writes, *jobs])
         revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
@@ -579,7 +580,8 @@ class RequestHandler:
                     ttl = None if deadline is None else (deadline - now) / 1000
                     row = rows.get(f"job:{item.position}")
                     job = None if row is None else details_of(decode_job(row), now)
-                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job)
+                    wall_ms = leases.wall_deadline(item.position)
+                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job, wall_ms)
 
         for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))

@@ -45,6 +45,8 @@ def line_of(entry: msg.EncodedEntry) -> str:
     line: dict[str, object] = {"key": key, "value": value}
     if entry.ttl is not None:
         line["ttl"] = entry.ttl
+    if entry.wall_ms:
+        line["expires_at_ms"] = entry.wall_ms
     if entry.job is not None and (job := msgspec.to_builtins(entry.job)):
         line["job"] = job
     return _write_json(line) + "\n"
@@ -101,16 +103,19 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
                 raise InvalidFile("the end of the export before this line is missing. Export it again", number)
             if last in (BEGIN, END):  # a file may contain several exports in a row
                 continue
-            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl", "job"}:
+            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl", "expires_at_ms", "job"}:
                 raise ValueError("an entry must have a key and a value, and may have a ttl and a job")
             ttl = last.get("ttl")
             if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
                 raise ValueError("ttl must be a number of seconds above 0")
+            wall_ms = last.get("expires_at_ms", 0)
+            if "expires_at_ms" in last and not (ttl and type(wall_ms) is int and 0 < wall_ms < 2**63):
+                raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
             job = _job_of(last["key"], last["job"]) if "job" in last else None
         except ValueError as error:
             raise InvalidFile(f"{error}: {brief(line)}", number) from error
         # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
-        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)), job)
+        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)), job, wall_ms)
     if last != END:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number

@@ -38,6 +38,7 @@ class FileEntry(NamedTuple):
     value: Any
     ttl: float | None = None
     job: JobDetails | None = None
+    wall_ms: int = 0
 
 
 class InvalidFile(Exception):

@@ -57,6 +57,10 @@ class Growth:
 
     def plan(self, op: cmd.Operation, expires: bool = False) -> None:
         """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""
+        if isinstance(op, cmd.Dated):
+            expires = op.ttl_ms is not None
+            if self._keys.has_ended(key := canonical_key(op.key), op.now_ms):
+                self._planned[key] = None
         match op:
             case cmd.Fenced():
                 self.plan(op.operation)
@@ -68,11 +72,12 @@ class Growth:
                 for key, (encoded, value) in zip(paced(canonical_keys(op.named_keys())), items, strict=True):
                     self._store(key, encoded, value, False)
             case cmd.Increment():
-                item = self._keys.items.get(key := canonical_key(op.key))
+                key = canonical_key(op.key)
+                item = self._keys.items[key] if self._present(key) else None
                 if isinstance(total := incremented(op, None if item is None else item.value), bytes):
                     self._store(key, op.key, total, True if item is None and op.needs_time() else None)
             case cmd.Expire():
-                if op.ttl_ms is not None and (cost := self._stored(key := canonical_key(op.key))):
+                if op.ttl_ms is not None and (cost := self._present(key := canonical_key(op.key))):
                     self._planned[key] = cost._replace(expires=True)
             case cmd.Append() | cmd.PutJob():
                 self._add_entry(op, None)

@@ -501,7 +501,8 @@ class EffectFeed(Feed):
             shown = None if lease is None else self._lease_of_row(lease)
             if lease is not None and lease not in self._leases:
                 yield self._lease_state(lease)
-            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown)
+            wall_ms = 0 if expiring is None else expiring.wall_ms
+            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown, None, wall_ms)
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
         """Return the events of these watches. They share one list of pieces, because each may need all of them."""
