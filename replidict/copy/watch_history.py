@@ -276,7 +276,8 @@ class History:
 
     def keep(self, changes: Sequence[KeyChange]) -> None:
         """Add changes as one or more pieces, and find the affected watchers."""
-        size = PIECE_BYTES + CHANGE_BYTES * len(changes)
+        count = len(changes)
+        size = PIECE_BYTES + CHANGE_BYTES * count
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
         if type(changes) is Removal:
@@ -285,25 +286,31 @@ class History:
             for each in changes:
                 size += len(each.stored_key) + len(each.previous or b"")
         number = self.end
-        if len(changes) > self._most_entries or size > self.most_bytes:
+        if count > self._most_entries or size > self.most_bytes:
             if changes[0].revision != changes[-1].revision:
                 for _, command in groupby(changes, attrgetter("revision")):
                     self.keep(tuple(command))
                 return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
-            least = self._entries - DROP_AT_ONCE - (0 if type(changes) is Removal else 2 * len(changes))
-            while self._entries + len(changes) > self._most_entries or self._bytes + size > self.most_bytes:
-                if self._entries <= least and self._bytes <= self.most_bytes:
-                    break  # rule 2
-                self._drop_first()
-            self._pieces[number] = _Piece(changes, size)
-            self._entries += len(changes)
+            self._entries += count
             self._bytes += size
+            if self._entries > self._most_entries or self._bytes > self.most_bytes:
+                self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
+            self._pieces[number] = _Piece(changes, size)
             self.end += 1
         if self.waiters.opened:
             self.waiters.settle()
             self.waiters.find(changes, number)
+
+    def _make_room(self, most_dropped: int, size: int) -> None:
+        """Drop old pieces for a new one of this size, which the totals include already."""
+        least = self._entries - most_dropped
+        self._drop_first()
+        while self._entries > self._most_entries or self._bytes > self.most_bytes:
+            if self._entries <= least and self._bytes - size <= self.most_bytes:
+                break  # rule 2
+            self._drop_first()
 
     def _drop_first(self) -> None:
         piece = self._pieces[self._first]

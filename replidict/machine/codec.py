@@ -236,6 +236,8 @@ def encode_key(key: Any, /) -> bytes:
     NaN never equals itself, so it could not be found again. Whether a datetime with a `ZoneInfo` equals another one
     depends on the machine's time zone database, so nodes could disagree on which keys are the same.
     """
+    if type(key) is str and key.isascii() and len(key) < LARGE:  # most keys
+        return _pack(key)
     try:
         data = encode(key)
     except EncodingError as error:
@@ -243,7 +245,7 @@ def encode_key(key: Any, /) -> bytes:
         for of_value, of_key in (("this value", "this"), ("this:", "this key:"), ("the part", "this key: the part")):
             text = text.replace(f"keep {of_value}", f"keep {of_key}", 1)
         raise EncodingError(text) from error.__cause__
-    if type(key) is not str:  # most keys are str, which need no check
+    if type(key) is not str:  # a str needs no check
         _check_key(key)
     return data
 

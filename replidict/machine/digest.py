@@ -18,6 +18,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Any
 from zlib import crc32
 
@@ -108,23 +109,25 @@ class StateDigest:
 
     def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
         """Record what has changed. `system_rows` has the previous content of the named rows."""
+        self._changes += changes.rows
+        self._changed_sessions |= changes.sessions
+        self._bytes += changes.bytes
+        is_plain = not (changes.system_rows or changes.deleted or self._deleted)
+        if is_plain and len(self._changes) < GATHER_ROWS and self._bytes < GATHER_BYTES:
+            return
         if self._deleted:
             self._settle_deleted(SETTLE_ROWS + len(changes.deleted))
         self._deleted += changes.deleted
-        earlier = len(self._changes)
-        self._changes += changes.rows
-        self._changed_sessions.update(changes.sessions)
         if changes.system_rows:
             for name in paced(changes.system_rows):
                 if name not in self._system_rows_before:
                     self._system_rows_before[name] = system_rows.get(name)
             self._system_rows_after.update(changes.system_rows)
-        self._bytes += changes.bytes
         if len(self._system_rows_before) >= GATHER_ROWS:
             self._settle_system_rows()
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
-            self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
+            self._settle_keys(min(len(self._changes) - len(changes.rows), SETTLE_ROWS + len(changes.rows)))
         elif len(self._deleted) <= SETTLE_ROWS and (
             len(self._changes) + len(self._system_rows_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
         ):
@@ -141,15 +144,17 @@ class StateDigest:
         """Hash the first `count` changes to keys. The limit keeps a large backlog from blocking writes."""
         changes = self._changes[:count]
         del self._changes[:count]
-        last = {change.position: change for change in changes}
-        first = {change.position: change for change in reversed(changes)}
+        positions = [*map(attrgetter("position"), changes)]
+        last = dict(zip(positions, changes, strict=True))
+        first = dict(zip(reversed(positions), reversed(changes), strict=True))
+        total = self._keys
         for at, new in paced(last.items()):
+            key, old = new.key, first[at]
             if new.value is not None:
-                self._keys += row_hash(at, new.key, new.value, new.revision)
-        for at, old in paced(first.items()):
+                total += row_hash(at, key, new.value, new.revision)
             if old.previous is not None:
-                self._keys -= row_hash(at, old.key, old.previous, old.previous_revision)
-        self._keys &= _MASK
+                total -= row_hash(at, key, old.previous, old.previous_revision)
+        self._keys = total & _MASK
 
     def _settle_system_rows(self) -> None:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Hashable, Sequence
 from enum import Enum
+from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload
 
 import msgspec
@@ -228,17 +230,19 @@ class Changes(msgspec.Struct):
         positions = [row.position for row in paced(self.rows) if row.value is None]
         return positions + [item.position for item in paced(self.deleted)]
 
-    def absorb(self, later: Changes) -> None:
+    def absorb(self, *later: Changes) -> None:
         """Add the changes that later entries have made."""
-        self.index, self.revision, self.next_position = later.index, later.revision, later.next_position
-        self.keys, self.session_count = later.keys, later.session_count
-        if later.cleared:
-            self.rows, self.deleted, self.cleared = [], [], True
-        self.rows += later.rows
-        self.deleted += later.deleted
-        self.sessions.update(later.sessions)
-        self.system_rows.update(later.system_rows)
-        self.requests += later.requests
-        self.system_row_count = later.system_row_count
-        self.bytes += later.bytes
-        self.digest = later.digest
+        last = later[-1]
+        self.index, self.revision, self.next_position = last.index, last.revision, last.next_position
+        self.keys, self.session_count = last.keys, last.session_count
+        self.system_row_count, self.digest = last.system_row_count, last.digest
+        self.bytes += sum(map(attrgetter("bytes"), later))
+        self.requests += tuple(chain.from_iterable(map(attrgetter("requests"), later)))
+        for each in later:
+            if each.cleared:
+                self.rows, self.deleted, self.cleared = [], [], True
+            self.rows += each.rows
+            self.sessions |= each.sessions
+            if each.deleted or each.system_rows:
+                self.deleted += each.deleted
+                self.system_rows |= each.system_rows

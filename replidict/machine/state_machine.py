@@ -330,17 +330,21 @@ class StateMachine(KeyMap):
         tokens = self.coordination.tokens
         if (token_id := tokens.owners.get(batch.session)) is not None:
             results = self._perform_for(tokens.by_id[token_id], operations)
-        elif self.coordination.has_overdue:
+        elif self.coordination.clock.deadlines and self.coordination.has_overdue:
             results = self._perform_with_overdue(operations, self._perform)
+        elif len(operations) == 1:
+            results = [self._perform(operations[0])]
         else:
-            together = self._put_all(operations) if len(operations) > 1 and self._near_limit is None else None
+            together = self._put_all(operations) if self._near_limit is None else None
             results = together or [*map(self._perform, paced(operations))]
         if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
         if batch.session not in self.sessions:  # the batch has closed it
             return results
-        unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
-        session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
+        replies: tuple[tuple[int, list[Any]], ...] = ((batch.sequence, results),)
+        if batch.acknowledged < session.sequence:
+            replies = (*[reply for reply in session.replies if reply[0] > batch.acknowledged], *replies)
+        session = Session(batch.sequence, index, replies)
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
         self.sessions[batch.session] = self._changes.sessions[batch.session] = session
         if token_id is not None:

@@ -203,7 +203,8 @@ class Engine(SyncObj):
         advanced, self.needs_replication = self.needs_replication, False
         leads = state.role is LEADER
         if leads:
-            replication.send()
+            if state.peers:
+                replication.send()
             # Apply before the commit to disk, so that callers whose writes a majority has already acknowledged don't
             # have to wait for that commit.
             if advanced:
@@ -218,7 +219,7 @@ class Engine(SyncObj):
         # No follower can have acknowledged the entries that were just written to disk, because this step was the first
         # to send them. So the commit index can only advance if something else has happened since the last step
         # (`advanced`), or if this node is the only voter.
-        if leads and (advanced or state.configurations.current.voters == {state.address}):
+        if leads and (advanced or not state.peers or state.configurations.current.voters == {state.address}):
             replication.advance_commit_index()
         if state.last_applied < state.commit_index:
             self.apply()

@@ -106,6 +106,8 @@ class Replication:
         """
         state = self._state
         self.commit_due = inf
+        if not state.peers:
+            return
         now, committed = state.clock(), state.commit_index
         for peer in state.peers.values():
             index = committed if committed < peer.next_index else peer.next_index - 1
@@ -236,12 +238,12 @@ class Replication:
         log = state.log
         if state.commit_index == log.last_index:
             return
-        stored = [
-            log.durable_index if address == state.address else state.peers[address].match_index
-            for address in state.configurations.current.voters
-        ]
-        stored.sort(reverse=True)
-        index = stored[len(stored) // 2]
+        index = log.durable_index
+        if peers := state.peers:
+            voters = state.configurations.current.voters
+            stored = [index if address == state.address else peers[address].match_index for address in voters]
+            stored.sort(reverse=True)
+            index = stored[len(stored) // 2]
         if index > state.commit_index and log.term_at(index) == state.term:
             state.commit_index = index
 

@@ -454,6 +454,8 @@ class RaftState:
         for peer in self.peers.values():  # a comprehension would cost an extra function call
             if peer.disk_full:
                 full.add(peer.address)
+        if not full:
+            return True
         voters = self.configurations.current.voters
         return 2 * len(voters & full) < len(voters)
 

@@ -482,6 +482,9 @@ ONE_STATEMENT = 32
 
 def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tuple[Any, ...]]) -> None:
     """Run the statement `head (?, ...), (?, ...) tail` for all rows, in order. Raises `sqlite3.Error`."""
+    if len(rows) == 1:  # most commits
+        connection.execute(_statement(head, tail, len(rows[0]), 1), rows[0])
+        return
     start, total = 0, len(rows)
     while start < total:
         left = total - start

@@ -71,6 +71,9 @@ class Edits(msgspec.Struct, array_like=True):
     def __len__(self) -> int:
         return len(self.removed) + len(self.rewritten) + len(self.names) + len(self.values)
 
+    def __bool__(self) -> bool:
+        return self != _NO_EDITS  # every step of a node asks this
+
     def pieces(self, size: int) -> Iterator[Edits]:
         """Split the edits into pieces of at most `size`."""
         for field in self.__struct_fields__:
@@ -97,6 +100,9 @@ class Edits(msgspec.Struct, array_like=True):
         put(db, *schema.PUT_STATE, self.rewritten)
         put(db, *schema.DELETE_SYSTEM_ROWS, [(name,) for name in self.names])
         put(db, *DELETE_VALUE, [(each,) for each in self.values])
+
+
+_NO_EDITS = Edits()
 
 
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
@@ -162,11 +168,11 @@ class StateTable:
         self._db = connection
         self._format = file_format
         self._large = large
-        self._gathered: deque[tuple[int, Changes]] = deque()  # (term, changes), as given to `gather`
+        self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
         self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
         self._enough = GATHER_ROWS
         self._rest = 0  # how many more batches of entries the next step waits for
-        self._taken = 0  # how many elements of `_gathered` the current transaction includes
+        self._taken = (0, 0, 0)  # how many elements, rows and bytes of `_gathered` the current transaction includes
         self.due = False
         """Whether enough changes are buffered for a step (rule 2)."""
         self.pages_changed = 0
@@ -184,23 +190,23 @@ class StateTable:
     @property
     def gathered(self) -> Iterator[Changes]:
         """The changes that are not in the tables yet."""
-        return (changes for _, changes in self._gathered)
+        return (changes for _, changes, _ in self._gathered)
 
     def gather(self, term: int, changes: Changes) -> None:
         """Add the changes that were made by the most recently applied entries. `term` is the term of the last entry."""
         if self._large.waiting:
             changes.bytes -= self._large.bytes_saved(changes)
-        rows, size = _row_count(changes), changes.bytes
-        self._gathered.append((term, changes))
+        rows = len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
+        self._gathered.append((term, changes, rows))
         # Whether the buffered changes have added only a few rows.
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
         self._enough = GATHER_ROWS_AGAIN if rewritten and changes.keys <= GATHER_ROWS else GATHER_ROWS
         if self._rest:
             self._rest -= 1
-        elif rows > max(size, GATHER_ROWS_AGAIN):
+        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:
             self._rest = REST_ENTRIES
         self._rows += rows
-        self.bytes_behind += size
+        self.bytes_behind += changes.bytes
         self._update_due()
 
     def _update_due(self) -> None:
@@ -214,7 +220,8 @@ class StateTable:
     def clear(self) -> None:
         """Forget all changes and leftover rows in the caller's transaction, because a snapshot replaces the tables."""
         self._gathered.clear()
-        self._rows = self.bytes_behind = self._taken = 0
+        self._rows = self.bytes_behind = 0
+        self._taken = (0, 0, 0)
         self.due = False
         self.leftover = Edits()
         self.record_edits()
@@ -226,12 +233,12 @@ class StateTable:
 
     def written(self) -> None:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
-        for _ in range(self._taken):
-            _, changes = self._gathered.popleft()
-            self._rows -= _row_count(changes)
-            self.bytes_behind -= changes.bytes
-            free(changes.deleted)
-        self._taken = 0
+        (count, rows, size), self._taken = self._taken, (0, 0, 0)
+        self._rows -= rows
+        self.bytes_behind -= size
+        for _ in range(count):
+            if deleted := self._gathered.popleft()[1].deleted:
+                free(deleted)
         self._update_due()
 
     def write_small_step(self) -> schema.Applied:
@@ -253,30 +260,32 @@ class StateTable:
         keys = self._gathered[-1][1].keys
         # Estimate the table's size from the average size of the changed rows.
         whole = keys <= GATHER_ROWS and keys * self.bytes_behind <= WHOLE_BYTES * self._rows
-        term, first = self._gathered[0]
-        changes, taken = Changes(), 1
-        changes.absorb(first)
-        pages = set() if whole else _pages(changes)
-        for last_term, later in islice(self._gathered, 1, None):
-            if not (
-                whole
-                or _row_count(changes) < least_rows
-                or changes.bytes < least_bytes
-                or (len(pages) < STEP_PAGES and changes.bytes + later.bytes <= STEP_BYTES)
-            ):
-                break
-            term, taken = last_term, taken + 1
-            if not whole:
-                pages |= _pages(later)
-            changes.absorb(later)
+        count, pages = (len(self._gathered), 0) if whole else self._plan_step(least_rows, least_bytes)
+        terms, taken, rows = zip(*islice(self._gathered, count), strict=True)
+        changes = Changes()
+        changes.absorb(*taken)
         self._write(changes)
-        self.pages_changed += len(pages)
+        self.pages_changed += pages
         self.on_moved(changes)
-        self._taken = taken
+        self._taken = (count, sum(rows), changes.bytes)
         return schema.Applied(
-            changes.index, term, changes.revision, changes.next_position, changes.keys, changes.session_count,
+            changes.index, terms[-1], changes.revision, changes.next_position, changes.keys, changes.session_count,
             changes.digest() if digested else b"", changes.system_row_count,
         )  # fmt: skip
+
+    def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
+        """Return how many elements of `_gathered` a step in a large table takes, and how many pages that changes."""
+        pages: set[int] = set()
+        count = rows = size = 0
+        for _, changes, more_rows in self._gathered:
+            fits = len(pages) < STEP_PAGES and size + changes.bytes <= STEP_BYTES
+            if not fits and count and rows >= least_rows and size >= least_bytes:
+                break
+            count += 1
+            rows += more_rows
+            size += changes.bytes
+            pages |= _pages(changes)
+        return count, len(pages)
 
     def _write(self, changes: Changes) -> None:
         db = self._db
@@ -290,7 +299,7 @@ class StateTable:
             del last[position]
         puts: list[StateRow] = [
             # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
-            (at, bytearray(row.key), bytearray(value), row.revision, state_crc(at, row.key, value, row.revision))
+            (at, bytearray(key := row.key), bytearray(value), row.revision, state_crc(at, key, value, row.revision))
             for at, row in paced(last.items())
             if (value := row.value) is not None
         ]
@@ -337,11 +346,6 @@ class StateTable:
             self._db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
         else:
             self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
-
-
-def _row_count(changes: Changes) -> int:
-    """Return how many rows these changes write or delete."""
-    return len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
 
 
 def _pages(changes: Changes) -> set[int]:

@@ -189,12 +189,12 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
         rig, connection = opened(path)
         for number in range(20):
             rig.put(f"k{number}", number)
-        held = [changes.index for _, changes in rig.store.table._gathered]
+        held = [changes.index for changes in rig.store.table.gathered]
         connection.arm(4, MemoryError, "rolled back")
         with pytest.raises(StorageError):
             rig.store.update_table()
         assert connection.struck is not None and connection.struck != "COMMIT"
-        assert [changes.index for _, changes in rig.store.table._gathered] == held
+        assert [changes.index for changes in rig.store.table.gathered] == held
         rig.close()
     assert after(path) == {f"k{number}": number for number in range(20)}
 
