@@ -1,7 +1,7 @@
 """Django's sessions under gunicorn, in replidict and in Redis: requests per second, and the memory of all processes.
 
-Each store is a single server on the same machine. Redis has its defaults, so it doesn't sync writes to disk, as
-replidict does. The clients are threads of the benchmark's own process.
+Each store is a single server on the same machine. Redis runs with its defaults, and again with `appendfsync always`,
+which syncs each write to disk as replidict does. The clients are threads of the benchmark's own process.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,6 +31,7 @@ from benchmarks.suite.benchmark import Benchmark
 from replidict.testing.cluster import free_addresses
 
 WORKERS = 8
+SYNCED = "Redis, appendfsync always"
 
 
 def session_key(number: int) -> str:
@@ -73,11 +75,11 @@ def load(address: str, page: str, sessions: int, seconds: float) -> dict[str, An
     return run_threads(request, keys, seconds)
 
 
-def site(settings: Settings, name: str, django: dict[str, Any], store: Program, root: Path, fill: bool) -> Measured:
+def site(settings: Settings, name: str, django: dict[str, Any], store: Program, root: Path) -> Measured:
     sessions, [address] = settings.pick(200_000, 2000), free_addresses(1)
     python = ["env", f"SITE={json.dumps(django)}", sys.executable, "-m"]
-    if fill:
-        subprocess.run([*python, "benchmarks.django_site", str(sessions)], cwd=ROOT, check=True)
+    write_all = [*python, "benchmarks.django_site", str(sessions)]
+    subprocess.run(write_all, cwd=ROOT, check=True)
     command = [*python, "gunicorn", f"--workers={WORKERS}", f"--bind={address}", "benchmarks.django_site"]
     with running(command, address, root) as gunicorn:
 
@@ -93,38 +95,45 @@ def site(settings: Settings, name: str, django: dict[str, Any], store: Program, 
             yield from complaints(name, found)
         workers = [*map(int, Path(f"/proc/{gunicorn.pid}/task/{gunicorn.pid}/children").read_text().split())]
         figures |= {"workers MiB": mebibytes([gunicorn.pid, *workers]), "store MiB": mebibytes([store.pid])}
-        yield Row(name, {}, figures | {"total MiB": figures["workers MiB"] + figures["store MiB"]})
+        figures["total MiB"] = figures["workers MiB"] + figures["store MiB"]
+    subprocess.run(write_all, cwd=ROOT, check=True)
+    yield Row(name, {}, figures | {"rewritten store MiB": mebibytes([store.pid])})
 
 
-def with_replidict(settings: Settings, root: Path) -> Measured:
+def with_replidict(settings: Settings, root: Path, name: str, options: dict[str, Any]) -> Measured:
     (address, http), directory = free_addresses(2), str(root / "node")
     serve = ["serve", "--bootstrap", "--data", directory, "--addr", address, "--http", http]
     with running([sys.executable, "-m", "replidict", *serve], http, root) as node:
-        for name, options in (("replidict", {}), ("replidict, copy=True", {"copy": True})):
-            cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": directory, "OPTIONS": options}
-            django = {"CACHES": {"default": cache}, "SESSION_ENGINE": "replidict.contrib.django"}
-            yield from site(settings, name, django, node, root, fill=not options)
+        cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": directory, "OPTIONS": options}
+        django = {"CACHES": {"default": cache}, "SESSION_ENGINE": "replidict.contrib.django"}
+        yield from site(settings, name, django, node, root)
 
 
-def with_redis(settings: Settings, root: Path) -> Measured:
+def with_redis(settings: Settings, root: Path, name: str, options: list[str]) -> Measured:
     [address] = free_addresses(1)
     command = ["redis-server", "--bind", "127.0.0.1", "--port", address.rpartition(":")[2], "--dir", str(root)]
     cache = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"redis://{address}"}
     django = {"CACHES": {"default": cache}, "SESSION_ENGINE": "django.contrib.sessions.backends.cache"}
-    with running(command, address, root) as redis:
-        yield from site(settings, "Redis", django, redis, root, fill=True)
+    with running([*command, *options], address, root) as redis:
+        yield from site(settings, name, django, redis, root)
 
 
 def measure(settings: Settings) -> Measured:
     if not (find_spec("django") and find_spec("gunicorn")):
         yield Caveat("left out: Django and gunicorn are not installed (pip install --group bench)")
         return
-    with TemporaryDirectory(prefix="sessions-", dir=settings.directory) as root:
-        yield from with_replidict(settings, Path(root))
-        if shutil.which("redis-server") and find_spec("redis"):
-            yield from with_redis(settings, Path(root))
-        else:
-            yield Caveat("Redis is left out: it needs `redis-server` on the PATH, and pip install --group bench")
+    stores = [
+        partial(with_replidict, name="replidict", options={}),
+        partial(with_replidict, name="replidict, copy=True", options={"copy": True}),
+    ]
+    if shutil.which("redis-server") and find_spec("redis"):
+        synced = ["--appendonly", "yes", "--appendfsync", "always"]
+        stores += [partial(with_redis, name="Redis", options=[]), partial(with_redis, name=SYNCED, options=synced)]
+    else:
+        yield Caveat("Redis is left out: it needs `redis-server` on the PATH, and pip install --group bench")
+    for store in stores:
+        with TemporaryDirectory(prefix="sessions-", dir=settings.directory) as root:
+            yield from store(settings, Path(root))
     yield Note("MiB: proportional set size, in which shared pages count once")
 
 
@@ -133,5 +142,5 @@ BENCHMARK = Benchmark(
     f"Django's sessions under gunicorn with {WORKERS} workers",
     measure,
     compare=("read per s", "write per s", "total MiB"),
-    against=("Redis",),
+    against=("Redis", SYNCED),
 )

@@ -72,6 +72,14 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert "writes: " in done.stdout
 
 
+def test_costs_are_counted(tmp_path: Path) -> None:
+    """`costs` reports instructions, memory and imports."""
+    command = [sys.executable, "-m", "benchmarks", "--quick", "costs", "--without", "raft", "--json", tmp_path / "out"]
+    subprocess.run(command, cwd=ROOT, timeout=300, check=True)
+    figures = [each for row in load(tmp_path / "out")["costs"]["rows"] for each in row["figures"].items()]
+    assert {unit for unit, _ in figures} == {"bytecodes", "bytes", "modules"} and all(n > 0 for _, [n] in figures)
+
+
 def test_the_node_process_of_a_shared_dict_ends_before_its_directory_is_removed(tmp_path: Path) -> None:
     with cluster(tmp_path, "replidict", 1, share=True) as running:
         node = running.members[0].node_pid

@@ -1,0 +1,26 @@
+"""Counts that hardly depend on the machine's load, so that a few percent of additional work or memory show."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from tempfile import TemporaryDirectory
+
+from benchmarks.processes import ROOT
+from benchmarks.results import Note, Row
+from benchmarks.settings import Measured, Settings
+from benchmarks.suite.benchmark import Benchmark
+
+
+def measure(settings: Settings) -> Measured:
+    with TemporaryDirectory(prefix="costs-", dir=settings.directory) as root:
+        command = [sys.executable, "-m", "benchmarks.counting", root, str(settings.pick(5, 1))]
+        for line in subprocess.check_output(command, cwd=ROOT).splitlines():
+            what, unit, count = json.loads(line)
+            yield Row("replidict", {"of": what}, {unit: count})
+    yield Note("bytecodes: Python instructions per call, in all threads; bytes: Python's allocations after a restart")
+    yield Note("compare counts only on the same version of Python")
+
+
+BENCHMARK = Benchmark("costs", "Instructions, memory and imports", measure, repeated=False, by_default=False)
