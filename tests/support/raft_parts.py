@@ -16,6 +16,8 @@ from typing import TypeVar
 from pysyncobj.node import Node
 
 from replidict.machine import commands as cmd
+from replidict.machine.codec import DEFAULT_CODEC
+from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.protocol.peer_messages import AppendReply, Entry, Message
 from replidict.raft.digest_comparison import DigestComparison
@@ -113,7 +115,8 @@ class Parts:
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)
         background = Workers("never started", 1)
-        self.snapshots = InstallSnapshot(state, outbox, self.elections, self.machine, self._restart, background)
+        machine = StateMachine(DEFAULT_CODEC)
+        self.snapshots = InstallSnapshot(state, outbox, self.elections, machine, self._restart, background)
         self.digest_comparison = DigestComparison(state, lambda: b"digest", lambda: False)
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)
