@@ -1,9 +1,10 @@
 """What `replidict.contrib` needs from a dict beyond its public methods: reads of several keys with their ttls, which
-take one request if the keys are not copied."""
+take one request if the keys are not copied, and writes whose ttl also ends by the wall clock."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
@@ -11,9 +12,12 @@ from typing import Any, TypeAlias
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.views import seconds_until
+from replidict.copy.calls import Prepared
+from replidict.copy.leases import milliseconds
 from replidict.copy.queries import Find, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ClosedError, EncodingError
+from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.rights import outermost as outermost
 from replidict.machine.access.rights import redacted as redacted
@@ -21,6 +25,8 @@ from replidict.machine.outcomes import Item
 from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.operations.arguments import seconds_of as seconds_of
+from replidict.operations.operations import Modifiers
+from replidict.version import OLDEST
 
 REQUEST_BYTES = 512 * 1024
 """A lookup is split into several requests if its keys are larger than this."""
@@ -34,14 +40,16 @@ class Stored:
     ttl: float | None
     expires: float | None
     """When the key expires, in seconds on the cluster's clock. Unlike `ttl`, this can be compared between reads."""
+    wall_ms: int
+    """The Unix time at which the key's ttl also ends, or 0 if it has no such time."""
     value: Callable[[], Any]
     """Decodes the value."""
 
 
 Found: TypeAlias = dict[str, Stored]
 
-_Located: TypeAlias = tuple[str, Item, int | None]
-"""A key, its item, and when it expires on the cluster's clock."""
+_Located: TypeAlias = tuple[str, Item, int | None, int]
+"""A key, its item, and when it expires on the cluster's clock and by the wall clock."""
 
 
 @dataclass(slots=True)
@@ -95,8 +103,7 @@ class Lookup:
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
             return (yield from self._asking(waiter, map(Find, _in_parts([*map(keyspace.encode, keys)]))))
         yield from self._catching_up(waiter)
-        located = [(key, *keyspace.with_deadline(key)) for key in keys]
-        return _found(core, [(key, item, deadline) for key, item, deadline in located if item is not None])
+        return _found(core, [each for key in keys if (each := _locate(core, key)) is not None])
 
     def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         core = self.d._core
@@ -104,7 +111,8 @@ class Lookup:
         if not core.keyspace.lists(full_prefix := core.keyspace.full_prefix(prefix)):
             return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
         yield from self._catching_up(waiter)
-        return _found(core, core.keyspace.pairs_with_deadlines(prefix, None, None, False))
+        pairs = core.keyspace.pairs_with_deadlines(prefix, None, None, False)
+        return _found(core, [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs])
 
     def _catching_up(self, waiter: Waiter) -> Steps[None]:
         if (wait := self.d._core.wait_before_read(self.linearizable, None, self.timeout)) is not None:
@@ -115,8 +123,20 @@ class Lookup:
         located: list[_Located] = []
         for query in queries:
             answer = yield from asking(waiter, query, core.seconds(self.timeout), self.linearizable)
-            located += [(core.keyspace.decode(row.key), row, row.deadline) for row in answer.rows]
+            located += [(core.keyspace.decode(row.key), row, row.deadline, row.wall_ms) for row in answer.rows]
         return _found(core, located)
+
+
+def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
+    """Read a copied key. Start again if it was written meanwhile, or an old value could get a new deadline."""
+    item, _ = core.keyspace.with_deadline(key)
+    while item is not None:
+        wall_ms = core.copy.wall_deadline_of(item)
+        again, deadline = core.keyspace.with_deadline(key)
+        if again is item:
+            return key, item, deadline, wall_ms
+        item = again
+    return None
 
 
 def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
@@ -134,10 +154,77 @@ def _found(core: DictCore[str, Any], located: list[_Located]) -> Found:
             item.revision,
             None if deadline is None else seconds_until(deadline, core.copy),
             None if deadline is None else deadline / 1000,
+            wall_ms,
             partial(core.codec.decode, key, item.value),
         )
-        for key, item, deadline in sorted(located, key=lambda each: each[1].position)
+        for key, item, deadline, wall_ms in sorted(located, key=lambda each: each[1].position)
     }
+
+
+@dataclass(slots=True)
+class DatedWrites:
+    """Writes whose `ttl` also ends by this machine's wall clock (see `commands.Dated`). Otherwise they are like the
+    dict's methods of the same name. Those with an additional "a" are for coroutines."""
+
+    d: ReplicatedDict[str, Any]
+    timeout: float | None
+
+    @property
+    def are_supported(self) -> bool:
+        """Whether the cluster is known to have the feature level for these writes. Never blocks."""
+        return self.d._core.copy.keeps_wall_deadlines
+
+    @property
+    def knows_level(self) -> bool:
+        """False while a new node or process has not caught up far enough to answer `are_supported`."""
+        return self.d._core.copy.feature_level.current >= OLDEST.level
+
+    def set_many(self, values: Mapping[str, Any], ttl: float) -> None:
+        """Store values."""
+        self.d._core.run(self._storing, values, ttl)
+
+    async def aset_many(self, values: Mapping[str, Any], ttl: float) -> None:
+        """See `set_many`."""
+        await self.d.aio._driver.run(self._storing, values, ttl)
+
+    def add(self, key: str, value: Any, ttl: float | None) -> bool:
+        """Store a value if the key is absent, or its deadline has passed."""
+        encoded, data = self.d._core.keyspace.encode(key), self.d._core.codec.encode(value, key)
+        return self._write(cmd.DatedAdd(encoded, data, _ttl_ms(ttl), _now_ms()), len(encoded) + len(data))
+
+    def expire(self, key: str, ttl: float | None) -> bool:
+        """Change or remove a key's ttl, unless its deadline has passed."""
+        encoded = self.d._core.keyspace.encode(key)
+        return self._write(cmd.DatedExpire(encoded, _ttl_ms(ttl), _now_ms()), len(encoded))
+
+    def increment(self, key: str, by: int, ttl: float | None) -> Any:
+        """Add to a counter. `ttl` is used only for a new one."""
+        return self.d._core.run(self._incrementing, key, by, ttl)
+
+    async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
+        """See `increment`."""
+        return await self.d.aio._driver.run(self._incrementing, key, by, ttl)
+
+    def _write(self, operation: cmd.Dated, size: int) -> bool:
+        core = self.d._core
+        return core.run(Waiter.write, Prepared(operation, size), core.seconds(self.timeout)) is True
+
+    def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
+        core, ttl_ms = self.d._core, milliseconds(ttl)
+        modifiers = Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
+        return core.operations.set_many(waiter, values, modifiers, core.seconds(self.timeout))
+
+    def _incrementing(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
+        core = self.d._core
+        return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+def _ttl_ms(ttl: float | None) -> int | None:
+    return None if ttl is None else milliseconds(ttl)
 
 
 def fits(d: ReplicatedDict[str, Any], key: str) -> bool:

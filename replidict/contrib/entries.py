@@ -1,17 +1,18 @@
 """`TimedEntries`: keys whose timeout also runs by the wall clock, for the adapters whose libraries promise a timeout.
 
 The dict's own `ttl` may stand still while the whole cluster is down, for instance during a reboot. A session or a token
-must not outlive its timeout for that reason. So each entry with a timeout has a second key, its *deadline*, whose value
-is the Unix time at which the entry expires, in milliseconds. The entry's own value is stored unchanged, so that
-counters can be incremented in place, and so that processes of releases without deadlines can read it.
+must not outlive its timeout for that reason. So each entry with a timeout has a *deadline*: the Unix time at which it
+expires, in milliseconds. From feature level 6 on, the deadline is part of the entry's `ttl`. Before that, it is the
+value of a *second key*, and such entries stay valid after the upgrade.
 
 Rules:
 
 1. An entry is *overdue* once its deadline has passed. It then counts as absent, although the dict still has it.
-2. A deadline is stored with the same `ttl` as its entry, and never before it. The dict removes both.
-3. A deadline applies only if its entry does not outlive it in the dict. An entry that does has been rewritten without a
-   timeout, or by an older release. Such an entry, like one that has no deadline, expires only by its `ttl`.
-4. Entries are read together with their deadlines, so a process that doesn't copy them needs one request.
+2. A second key is stored with the same `ttl` as its entry, and never before it. The dict removes both.
+3. A second key applies only if its entry has no deadline of its own, and does not outlive it in the dict. An entry that
+   does has been rewritten without a timeout, or by an older release, and expires only by its `ttl`.
+4. A process that doesn't copy the entries reads them with one request. Below level 6, it includes the second keys.
+   From then on, only entries that have a `ttl` but no deadline are read again, together with their second keys.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
-from replidict.api.for_adapters import Found, Lookup, fits
+from replidict.api.for_adapters import DatedWrites, Found, Lookup, fits
 from replidict.contrib.keys import DIGEST_LENGTH, digest
 
 DEADLINES = "replidict.expires/"
-"""The prefix of the deadlines. The entry's key follows it."""
+"""The prefix of the second keys. The entry's key follows it."""
 
 LONGEST = 100 * 365 * 86_400
 """The longest `ttl` that the dict supports, in seconds."""
@@ -61,7 +62,7 @@ def _deadline(ttl: float) -> int:
 
 
 def prefixes_of(prefix: str) -> list[str]:
-    """Return the prefixes of an adapter's entries and of their deadlines."""
+    """Return the prefixes of an adapter's entries and of their second keys."""
     return [prefix, DEADLINES + prefix]
 
 
@@ -126,8 +127,9 @@ _after_the_write = suppress(DictFull, DiskFull, AccessDenied)
 class EntriesRead:
     """Some entries, as a read has found them."""
 
-    def __init__(self, deadline_keys: dict[str, str], found: Found) -> None:
-        self._deadline_keys, self._found = deadline_keys, found
+    def __init__(self, keys: list[str], deadline_keys: dict[str, str], found: Found) -> None:
+        """`deadline_keys` has the second keys that were read, by their entries' keys."""
+        self._keys, self._deadline_keys, self._found = keys, deadline_keys, found
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return an entry's value, or `default` if it is absent or overdue."""
@@ -139,7 +141,7 @@ class EntriesRead:
     @property
     def stored(self) -> list[str]:
         """The keys of the entries that the dict has, including overdue ones."""
-        return [key for key in self._deadline_keys if key in self._found]
+        return [key for key in self._keys if key in self._found]
 
     def is_overdue(self, key: str) -> bool:
         """Whether the dict has an entry whose deadline has passed (rule 1)."""
@@ -164,15 +166,21 @@ class EntriesRead:
         """Return the `ttl` that a key has in the dict, or None if it is absent or permanent."""
         return self._found[key].ttl if key in self._found else None
 
-    def deadline_revision(self, key: str) -> int | None:
-        """Return the revision of an entry's deadline, or None if none is stored."""
-        found = self._found.get(self._deadline_keys[key])
-        return None if found is None else found.revision
+    def ttl_for_second_key(self, key: str) -> float | None:
+        """Like `ttl`, but None if the entry has a deadline of its own, because the level has risen meanwhile."""
+        return self.ttl(key) if _undated([key], self._found) else None
+
+    def revision(self, key: str) -> int | None:
+        """Return the revision of an entry or of a second key, or None if it is absent."""
+        return self._found[key].revision if key in self._found else None
 
     def _deadline_of(self, key: str) -> float | None:
         """Return the Unix time at which an entry expires, or None if no deadline applies to it."""
-        entry, found = self._found.get(key), self._found.get(self._deadline_keys[key])
-        return found.value() / 1000 if entry and found and _applies(entry.expires, found.expires) else None
+        entry = self._found.get(key)
+        if entry and entry.wall_ms:
+            return entry.wall_ms / 1000
+        second = self._found.get(self._deadline_keys[key]) if key in self._deadline_keys else None
+        return second.value() / 1000 if entry and second and _applies(entry.expires, second.expires) else None
 
 
 class TimedEntries:
@@ -184,38 +192,54 @@ class TimedEntries:
 
     def __init__(self, d: ReplicatedDict[str, Any], timeout: float | None = None) -> None:
         self.d, self._timeout = d, timeout
+        self._dated = DatedWrites(d, timeout)
+
+    @property
+    def _is_below_level_6(self) -> bool:
+        """False while that is not known yet, because a token may have no right to second keys."""
+        return self._dated.knows_level and not self._dated.are_supported
 
     def deadline_key(self, key: str) -> str:
-        """Return the key under which an entry's deadline is stored. If that would be too long, only its end is
-        replaced with a digest, so that it still has the prefix that a token or a copy covers."""
+        """Return an entry's second key. If that would be too long, only its end is replaced with a digest, so that
+        it still has the prefix that a token or a copy covers."""
         if len(key.encode(errors="surrogatepass")) <= DIGEST_LENGTH or fits(self.d, DEADLINES + key):
             return DEADLINES + key
         return DEADLINES + key[: -len(DEADLINES) - DIGEST_LENGTH] + digest(key)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def read(self, keys: Iterable[str], linearizable: bool = False) -> EntriesRead:
-        """Read entries (rule 4)."""
-        pairs = self._paired(keys)
-        return EntriesRead(pairs, self._lookup(linearizable).keys([*pairs.values(), *pairs]))
+    def read(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
+        """Read entries (rule 4). Pass `second_keys=False` for keys that were never given a deadline."""
+        wanted = [*dict.fromkeys(keys)]
+        pairs = self._paired(wanted) if second_keys and self._is_below_level_6 else {}
+        found = self._lookup(linearizable).keys([*pairs.values(), *wanted])
+        if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
+            found = _without(found, pairs) | self._lookup().keys([*pairs.values(), *pairs])
+        return EntriesRead(wanted, pairs, found)
 
-    async def aread(self, keys: Iterable[str], linearizable: bool = False) -> EntriesRead:
+    async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
         """See `read`."""
-        pairs = self._paired(keys)
-        return EntriesRead(pairs, await self._lookup(linearizable).akeys([*pairs.values(), *pairs]))
+        wanted = [*dict.fromkeys(keys)]
+        pairs = self._paired(wanted) if second_keys and self._is_below_level_6 else {}
+        found = await self._lookup(linearizable).akeys([*pairs.values(), *wanted])
+        if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
+            found = _without(found, pairs) | await self._lookup().akeys([*pairs.values(), *pairs])
+        return EntriesRead(wanted, pairs, found)
 
     def listing(self, prefix: str, linearizable: bool) -> EntriesRead:
-        """Read the entries whose keys begin with `prefix`, in insertion order and without their values. Their deadlines
+        """Read the entries whose keys begin with `prefix`, in insertion order and without their values. Second keys
         take another request."""
         found = self._lookup(linearizable).under(prefix)
-        pairs = self._paired(_entries_among(found))
-        return EntriesRead(pairs, found | self._lookup().keys(_of_timed(pairs, found)))
+        keys = _entries_among(found)
+        pairs = self._paired(_undated(keys, found))
+        return EntriesRead(keys, pairs, found | self._lookup().keys([*pairs.values()]))
 
     async def alisting(self, prefix: str, linearizable: bool) -> EntriesRead:
         """See `listing`."""
         found = await self._lookup(linearizable).aunder(prefix)
-        pairs = self._paired(_entries_among(found))
-        return EntriesRead(pairs, found | await self._lookup().akeys(_of_timed(pairs, found)))
+        keys = _entries_among(found)
+        pairs = self._paired(_undated(keys, found))
+        return EntriesRead(keys, pairs, found | await self._lookup().akeys([*pairs.values()]))
 
     def _lookup(self, linearizable: bool = False) -> Lookup:
         return Lookup(self.d, linearizable, self._timeout)
@@ -225,8 +249,21 @@ class TimedEntries:
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    def with_deadlines(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, Any]:
-        """Return the pairs that `set_many` of the dict must store for these entries (rule 2)."""
+    def _has_one_key(self) -> bool:
+        """Whether a new entry's deadline is part of its `ttl`."""
+        if not self._dated.knows_level:
+            with before_a_write():
+                self.d.barrier(timeout=self._timeout)
+        return self._dated.are_supported
+
+    async def _ahas_one_key(self) -> bool:
+        if not self._dated.knows_level:
+            with before_a_write():
+                await self.d.aio.barrier(timeout=self._timeout)
+        return self._dated.are_supported
+
+    def _with_deadlines(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, Any]:
+        """Return the pairs that `set_many` of the dict must store for these entries below level 6 (rule 2)."""
         pairs = {}
         for key, value in values.items():
             pairs[key] = value
@@ -234,17 +271,24 @@ class TimedEntries:
                 pairs[self.deadline_key(key)] = _deadline(ttl)
         return pairs
 
+    def second_keys_to_delete(self, keys: Iterable[str]) -> list[str]:
+        """Return the second keys to remove with these entries. From level 6 on, a token may have no right to them, so
+        the old ones are left to expire."""
+        return [*map(self.deadline_key, keys)] if self._is_below_level_6 else []
+
     def with_deadline_keys(self, keys: Iterable[str]) -> list[str]:
         """Return the keys that `delete_many` of the dict must remove for these entries."""
-        return [each for key in keys for each in (key, self.deadline_key(key))]
+        return [each for key in keys for each in (key, *self.second_keys_to_delete([key]))]
 
     def store(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, ReplidictError]:
         """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`."""
         try:
             if ttl == 0:
                 self.delete_many(values)
+            elif ttl is not None and self._has_one_key():
+                self._dated.set_many(values, ttl)
             else:
-                self.d.set_many(self.with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
+                self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
         except ReplidictError as error:
             if not lacks_room(error):
                 raise
@@ -255,29 +299,48 @@ class TimedEntries:
         pairs, half = [*values.items()], len(values) // 2  # one large value must not keep the others out
         return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
 
+    async def aput(self, values: Mapping[str, Any], ttl: float | None) -> None:
+        """Like `store`, but raise all errors."""
+        if ttl == 0:
+            await self.d.aio.delete_many(self.with_deadline_keys(values), timeout=self._timeout)
+        elif ttl is not None and await self._ahas_one_key():
+            await self._dated.aset_many(values, ttl)
+        else:
+            await self.d.aio.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
+
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store an entry if there is none. Returns whether there was none."""
         if ttl == 0:
             return key not in self.read([key], linearizable=True)
-        # A transaction could store the deadline in the same command, but it can't hold a large value beside it.
-        while not self.d.add(key, value, ttl=ttl, timeout=self._timeout):
+        while not self._try_to_add(key, value, ttl):
             with before_a_write():
                 if not self.read([key]).is_overdue(key):
                     return False
             self.d.transact(self._remove_overdue, key, timeout=self._timeout)
-        if ttl is not None:
-            self._store_deadline(key)
         return True
+
+    def _try_to_add(self, key: str, value: Any, ttl: float | None) -> bool:
+        """Like `add`, but an entry that is overdue by its second key is in the way."""
+        if self._has_one_key():
+            return self._dated.add(key, value, ttl)
+        # A transaction could store the second key in the same command, but it can't hold a large value beside it.
+        is_added = self.d.add(key, value, ttl=ttl, timeout=self._timeout)
+        if is_added and ttl is not None:
+            self._store_deadline(key)
+        return is_added
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Give an entry a new timeout. Returns whether there is such an entry."""
         if ttl == 0:
             return self.delete(key)
-        if key not in self.read([key], linearizable=True) or not self.d.expire(key, ttl, timeout=self._timeout):
+        if key not in self.read([key], linearizable=True):  # it may be overdue by a second key
             return False
-        if ttl is not None:
+        if self._has_one_key():
+            return self._dated.expire(key, ttl)
+        is_present = self.d.expire(key, ttl, timeout=self._timeout)
+        if is_present and ttl is not None:
             self._store_deadline(key)
-        return True
+        return is_present
 
     def increment(self, key: str, by: int, ttl: float | None) -> Any:
         """Add to a counter, and return the sum. `ttl` is used only if there is no such counter yet.
@@ -285,8 +348,17 @@ class TimedEntries:
         An existing counter is changed without a transaction, so that concurrent increments don't conflict.
         """
         with before_a_write():
-            if key not in self.read([key]) and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
+            has_one_key, seen = self._has_one_key(), self.read([key])
+            if (
+                not has_one_key
+                and key not in seen
+                and self.d.transact(self._create, key, by, ttl, timeout=self._timeout)
+            ):
                 return by
+        if has_one_key:
+            if seen.is_overdue(key) and (revision := seen.revision(key)):  # perhaps by a second key
+                self.d.delete(key, revision=revision, timeout=self._timeout)
+            return self._dated.increment(key, by, _counter_ttl(ttl))
         total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
         with _after_the_write:
             if total == by and self.read([key]).lacks_deadline(key):  # it had just expired, and was created again
@@ -297,9 +369,17 @@ class TimedEntries:
         """See `increment`."""
         a = self.d.aio
         with before_a_write():
-            is_absent = key not in await self.aread([key])
-            if is_absent and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
+            has_one_key, seen = await self._ahas_one_key(), await self.aread([key])
+            if (
+                not has_one_key
+                and key not in seen
+                and await a.transact(self._create, key, by, ttl, timeout=self._timeout)
+            ):
                 return by
+        if has_one_key:
+            if seen.is_overdue(key) and (revision := seen.revision(key)):
+                await a.delete(key, revision=revision, timeout=self._timeout)
+            return await self._dated.aincrement(key, by, _counter_ttl(ttl))
         total = await a.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
         with _after_the_write:
             if total == by and (await self.aread([key])).lacks_deadline(key):
@@ -310,15 +390,17 @@ class TimedEntries:
         """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
         the entry meanwhile."""
         with _after_the_write:
-            while left := (seen := self.read([key])).ttl(key):
-                at, revision = self.deadline_key(key), seen.deadline_revision(key)
+            while left := (seen := self.read([key])).ttl_for_second_key(key):
+                at = self.deadline_key(key)
+                revision = seen.revision(at)
                 if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
                     return
 
     async def _astore_deadline(self, key: str) -> None:
         with _after_the_write:
-            while left := (seen := await self.aread([key])).ttl(key):
-                at, revision = self.deadline_key(key), seen.deadline_revision(key)
+            while left := (seen := await self.aread([key])).ttl_for_second_key(key):
+                at = self.deadline_key(key)
+                revision = seen.revision(at)
                 if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
                     return
 
@@ -354,22 +436,27 @@ class TimedEntries:
             found, counter = t.versioned(self.deadline_key(key)), t.versioned(key)  # no round trip between the two ttls
             if not (counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()):
                 return False
-        t.set_many(self.with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))
+        t.set_many(self._with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))
         return True
 
     def _remove_overdue(self, t: Transaction[str, Any], key: str) -> None:
         # `t.versioned` would decode the value, which may be impossible in this process.
-        if key in t and self.deadline_key(key) in t and self.read([key]).is_overdue(key):
-            t.delete_many(self.with_deadline_keys([key]))
+        stored = [each for each in self.with_deadline_keys([key]) if each in t]
+        if key in stored and self.read([key]).is_overdue(key):
+            t.delete_many(stored)
 
 
 def _entries_among(found: Iterable[str]) -> list[str]:
     return [key for key in found if not key.startswith(DEADLINES)]
 
 
-def _of_timed(deadline_keys: dict[str, str], found: Found) -> list[str]:
-    """Return the keys of the deadlines of those entries that have a `ttl`."""
-    return [deadline_key for key, deadline_key in deadline_keys.items() if found[key].ttl is not None]
+def _undated(keys: list[str], found: Found) -> list[str]:
+    """Return the entries that may have a second key, because they have a `ttl` without a deadline."""
+    return [key for key in keys if key in found and found[key].ttl is not None and not found[key].wall_ms]
+
+
+def _without(found: Found, keys: Mapping[str, str]) -> Found:
+    return {key: stored for key, stored in found.items() if key not in keys}
 
 
 def _counter_ttl(ttl: float | None) -> float | None:

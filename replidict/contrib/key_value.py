@@ -16,6 +16,7 @@ import datetime as dt
 import json
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
@@ -30,7 +31,7 @@ from key_value.aio.stores.base import (
 )
 from typing_extensions import override
 
-from replidict import EncodingError, ReplicatedDict
+from replidict import AccessDenied, EncodingError, ReplicatedDict
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
@@ -151,13 +152,10 @@ class ReplidictStore(
     async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
         entries, ttl = self._entries, ttl_of(timeout)
         values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
-        pairs, a = dict(zip(self._keys(collection, given), values, strict=True)), entries.d.aio
+        pairs = dict(zip(self._keys(collection, given), values, strict=True))
         try:
             with ErrorsWithoutKeys():
-                if ttl == 0:  # a very short ttl is already over
-                    await a.delete_many(entries.with_deadline_keys(pairs))
-                else:
-                    await a.set_many(entries.with_deadlines(pairs, ttl), ttl=ttl)
+                await entries.aput(pairs, ttl)
         except EncodingError as error:
             raise SerializationError(str(error)) from error
 
@@ -172,7 +170,7 @@ class ReplidictStore(
         a, seen = entries.d.aio, await entries.aread(stored, linearizable=True)
         overdue = sum(map(seen.is_overdue, stored))
         # Two commands, so that the deadlines are not counted. Both are sent at once.
-        _, removed = await asyncio.gather(a.delete_many(map(entries.deadline_key, stored)), a.delete_many(stored))
+        _, removed = await asyncio.gather(a.delete_many(entries.second_keys_to_delete(stored)), a.delete_many(stored))
         return max(removed - overdue, 0)
 
     # -- collections --------------------------------------------------------------------------------------------------
@@ -202,7 +200,12 @@ class ReplidictStore(
     async def _clear(self, prefix: str) -> None:
         """Remove the entries whose keys begin with `prefix`, and their deadlines."""
         a = self._opener().aio
-        await asyncio.gather(a.sub(DEADLINES + prefix).clear(), (a.sub(prefix) if prefix else a).clear())
+
+        async def clear_second_keys() -> None:
+            with suppress(AccessDenied):  # from feature level 6 on, a token needs no right to them
+                await a.sub(DEADLINES + prefix).clear()
+
+        await asyncio.gather(clear_second_keys(), (a.sub(prefix) if prefix else a).clear())
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:

@@ -142,9 +142,9 @@ class ReplidictStorage(
         return TimedEntries(self._open(), self._timeout)
 
     @guarded
-    def _read(self, *keys: str) -> EntriesRead:
-        """Read keys of the dict (rule 3)."""
-        return self._entries.read(keys, self._linearizable)
+    def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
+        """Read keys of the dict (rule 3). Only a fixed window has a deadline."""
+        return self._entries.read(keys, self._linearizable, second_keys=is_fixed)
 
     def _fixed(self, key: str) -> str:
         """Return the dict's key for a fixed window."""
@@ -170,12 +170,12 @@ class ReplidictStorage(
     @override
     def get(self, key: str) -> int:
         fixed = self._fixed(key)
-        return int(self._read(fixed).get(fixed, 0))
+        return int(self._read(fixed, is_fixed=True).get(fixed, 0))
 
     @override
     def get_expiry(self, key: str) -> float:
         fixed = self._fixed(key)
-        return _end(self._read(fixed), fixed)
+        return _end(self._read(fixed, is_fixed=True), fixed)
 
     # -- moving windows -----------------------------------------------------------------------------------------------
 
@@ -289,9 +289,9 @@ class AsyncReplidictStorage(
         return self._sync._open().aio
 
     @guarded
-    async def _read(self, *keys: str) -> EntriesRead:
+    async def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
         """Read keys of the dict, which must be open (rule 3)."""
-        return await self._sync._entries.aread(keys, self._sync._linearizable)
+        return await self._sync._entries.aread(keys, self._sync._linearizable, second_keys=is_fixed)
 
     @override
     @guarded
@@ -303,13 +303,13 @@ class AsyncReplidictStorage(
     async def get(self, key: str) -> int:
         await self._open()
         fixed = self._sync._fixed(key)
-        return int((await self._read(fixed)).get(fixed, 0))
+        return int((await self._read(fixed, is_fixed=True)).get(fixed, 0))
 
     @override
     async def get_expiry(self, key: str) -> float:
         await self._open()
         fixed = self._sync._fixed(key)
-        return _end(await self._read(fixed), fixed)
+        return _end(await self._read(fixed, is_fixed=True), fixed)
 
     @override
     @guarded

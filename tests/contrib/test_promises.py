@@ -7,6 +7,7 @@ import math
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
+from dataclasses import replace
 from decimal import Decimal
 from functools import partial
 from types import SimpleNamespace
@@ -19,15 +20,19 @@ from apscheduler.schedulers.base import STATE_PAUSED
 from asgiref.sync import async_to_sync
 from limits.limits import RateLimitItemPerYear
 
-from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
+from replidict import AccessDenied, Archive, NotCommitted, Options, ReadTimeout, ReplicatedDict
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.entries import DEADLINES
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
+from replidict.testing.cluster import free_addresses
 from tests.support.adapters import django_cache
-from tests.support.clusters import QUICK, alone
+from tests.support.clusters import QUICK, alone, wait_until
+from tests.support.command import out
 from tests.support.internals import copy_of
+from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
@@ -35,10 +40,11 @@ STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindo
 ONCE = RateLimitItemPerYear(1)
 
 
-@pytest.fixture(params=["own", "connected-none"])
+@pytest.fixture(params=[("own", 6), ("connected-none", 6), ("connected-none", 5)], ids=str)
 def replidict_dict(tmp_path, request):
-    """The promises hold with a copy and without one."""
-    with alone(tmp_path / "d", request.param, options=QUICK, timeout=60) as d:
+    """The promises hold with a copy and without one, and at the level at which deadlines are second keys."""
+    kind, level = request.param
+    with alone(tmp_path / "d", kind, options=replace(QUICK, max_feature_level=level), timeout=60) as d:
         yield d
 
 
@@ -153,7 +159,7 @@ def uncopied():
 
 
 def test_each_read_is_one_request(uncopied, monkeypatch):
-    """Only a listing needs another one, for the deadlines of what it has found."""
+    """The answer includes the deadlines."""
     _, d = uncopied
     write_everywhere(d)
     asked, submit = [], copy_of(d).reads.submit
@@ -167,7 +173,7 @@ def test_each_read_is_one_request(uncopied, monkeypatch):
     for name, read in reads.items():
         asked.clear()
         assert read(), name
-        assert len(asked) == 1 + name.endswith(("keys", "collections")) and asked[0].linearizable, name
+        assert len(asked) == 1 and asked[0].linearizable, name
 
 
 def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(uncopied):
@@ -328,6 +334,7 @@ def test_counters_start_again_after_downtime(replidict_dict, downtime):
         downtime(3600)
 
 
+@pytest.mark.parametrize("replidict_dict", [("own", 5)], indirect=True)
 def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, monkeypatch):
     """If a counter expires just before an increment is applied, the new counter has a deadline, too."""
     cache, increment = ReplidictCache(replidict_dict, default_timeout=600), ReplicatedDict.increment
@@ -369,3 +376,82 @@ def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dic
     assert cache.get("session") == "renewed"
     del replidict_dict[key]
     assert cache.get("session") is None
+
+
+# -- one key for each entry -------------------------------------------------------------------------------------------
+
+
+def test_an_entry_is_one_key_and_one_write(d, downtime, monkeypatch):
+    """That holds for `set`, `touch` and `add`, even if `add` replaces an overdue entry."""
+    cache, writes = django_cache(d), []
+    monkeypatch.setattr(copy_of(d).proposals, "intercept", writes.append)
+    cache.set("k", 1, 600)
+    assert cache.touch("k", 900)
+    downtime(3600)
+    assert cache.add("k", 2, 600) and cache.get("k") == 2
+    assert (len(writes), len(d)) == (3, 1)
+
+
+@pytest.mark.parametrize("copy", [False, True])
+def test_a_token_needs_only_the_adapter_s_prefix(tmp_path, copy, downtime):
+    """Only an entry that may have a second key needs more. A token's copy gets changed deadlines."""
+    own = ["django.cache/", "cachelib/", "key_value/", "apscheduler/", "ReplidictStorage/", "AsyncReplidictStorage/"]
+    with ReplicatedDict(tmp_path, address=free_addresses(1)[0], secret=SECRET, timeout=60) as node:
+        token = node.create_token("app", write=own)
+        with ReplicatedDict.connect(node.status().address, token=token, copy=copy, timeout=60) as d:
+            write_everywhere(d)
+            assert [name for name, read in reads_of(d).items() if not read()] == []
+            caches = [django_cache(d), ReplidictCache(d), key_value_cache(d)]
+            assert caches[0].touch("new", 7200) and not caches[0].add("new", 2)
+            downtime(3600)
+            assert [cache.get("new") for cache in caches] == [1, None, None]
+            for cache in caches:
+                cache.delete("new")
+                cache.clear()
+            node.set("django.cache/:1:old", 1, ttl=600)
+            with pytest.raises(AccessDenied, match=DEADLINES):
+                caches[0].get("old")
+
+
+def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
+    """After the upgrade, their second keys apply until a write gives them a deadline of their own."""
+    names = ["read", "added", "touched late", "touched", "rewritten"]
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
+        django_cache(d).set_many(dict.fromkeys(names, 1), 600)
+        assert ReplidictCache(d).inc("visits") == 1 and len(d.sub(DEADLINES)) == 6
+    with ReplicatedDict(tmp_path, timeout=60) as d:
+        wait_until(lambda: d.status().feature_level >= 6, "the upgrade")
+        cache, second_keys = django_cache(d), dict(d.sub(DEADLINES))
+        assert [*cache.get_many(names)] == names and ReplidictCache(d).inc("visits") == 2
+        assert cache.touch("touched", 7200) and not cache.add("added", 2)
+        downtime(3600)
+        cache.set("rewritten", 2, 300)  # the dict removes it before its old second key
+        assert cache.add("added", 2, 300) and not cache.touch("touched late", 7200)
+        assert cache.get_many(names) == {"added": 2, "touched": 1, "rewritten": 2}
+        assert ReplidictCache(d).inc("visits") == 1 and dict(d.sub(DEADLINES)) == second_keys
+
+
+def test_a_deadline_survives_export_and_import(uncopied, downtime):
+    """A later import doesn't prolong an entry."""
+    node, d = uncopied
+    cache = django_cache(d)
+    cache.set("k", 1, 600)
+    exported = out(node, "export")
+    cache.clear()
+    downtime(300)
+    out(node, "import", "-", given=exported.encode())
+    assert cache.get("k") == 1 and node.ttl("django.cache/:1:k") <= 301
+    downtime(301)
+    assert cache.get("k") is None
+
+
+def test_a_deadline_survives_revert(d, tmp_path, downtime):
+    """It also comes back if nothing else about the entry has changed."""
+    cache = django_cache(d)
+    cache.set_many({"deleted": 1, "undated": 1}, 600)
+    past = Archive(tmp_path / "d").at()
+    cache.delete("deleted")
+    d.expire("django.cache/:1:undated", 600)
+    assert d.revert(past) == (1, 1, 0) and len(cache.get_many(["deleted", "undated"])) == 2
+    downtime(3600)
+    assert cache.get_many(["deleted", "undated"]) == {}

@@ -40,7 +40,14 @@ _imports = st.builds(
     ],
     st.integers(7, 8), _values, st.none() | st.just("z"),
 )  # fmt: skip
+_times = st.sampled_from([1, 100])
+_dated = st.one_of(
+    st.builds(cmd.DatedAdd, _keys, _values, _ttls, _times),
+    st.builds(cmd.DatedIncrement, _keys, _values, st.just(encode(0)), _ttls, _times),
+    st.builds(cmd.DatedExpire, _keys, _ttls, _times),
+)
 _writes = st.one_of(
+    st.builds(cmd.DatedPut, _puts, _ttls, st.none(), _times),
     _puts,
     _increments,
     st.builds(cmd.Delete, _keys),
@@ -52,6 +59,7 @@ _checks = st.lists(st.tuples(_keys, st.none()), max_size=1)
 _growing: st.SearchStrategy[cmd.Operation] = st.one_of(
     _puts,
     _conditional,
+    _dated,
     _increments,
     _entries,
     st.builds(cmd.SetDefault, _keys, _values),
