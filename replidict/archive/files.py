@@ -16,6 +16,7 @@ from __future__ import annotations
 import calendar
 import datetime as dt
 import re
+import struct
 import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
@@ -30,6 +31,8 @@ from replidict.protocol.peer_messages import Entry
 
 MAGIC = b"replidict log 1\n"
 _PLAIN, _COMPRESSED = b"p", b"z"
+
+_SQLITE_HEADER = struct.Struct(">16sH10xI")  # the magic string, the page size, and the number of pages
 
 _TIME = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?:.*/)?(\d{12,})-(\d{12,})-(\d{8}T\d{6}Z)(?:-\w+)?\.(log|db)")
@@ -146,6 +149,13 @@ def is_intact(content: bytes | memoryview) -> bool:
     """Whether these bytes are a segment with the right checksum."""
     rest = memoryview(content)[len(MAGIC) + 4 :]
     return bool(rest) and content[: len(MAGIC) + 4] == MAGIC + zlib.crc32(rest).to_bytes(4)
+
+
+def declared_size(place: ArchivePlace, file: SnapshotFile) -> int:
+    """Return the size that a snapshot has according to its header, or 0 if it has no header. Raises `OSError`."""
+    header = place.read(file.name, _SQLITE_HEADER.size).ljust(_SQLITE_HEADER.size)
+    magic, page_size, pages = _SQLITE_HEADER.unpack_from(header)
+    return pages * (65536 if page_size == 1 else page_size) if magic == b"SQLite format 3\0" else 0
 
 
 def read_segment(

@@ -31,8 +31,8 @@ class ArchivePlace(Protocol):
         """Return the names of all files, including those in subfolders."""
         return list(self.sizes())
 
-    def read(self, name: str) -> bytes:
-        """Return the content of a file."""
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        """Return the content of a file, or its first `limit` bytes."""
 
     def local(self, name: str) -> AbstractContextManager[Path]:
         """Return a context manager that provides a file on this machine's file system, for reading."""
@@ -82,8 +82,9 @@ class Folder(ArchivePlace):
         return found
 
     @override
-    def read(self, name: str) -> bytes:
-        return (self.path / name).read_bytes()
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        with open(self.path / name, "rb") as file:
+            return file.read(limit)
 
     @override
     def local(self, name: str) -> AbstractContextManager[Path]:

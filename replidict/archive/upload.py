@@ -12,11 +12,13 @@ Rules:
 6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's
    clock may be wrong, so the storage's own clock must agree: it has seen that much time pass until the latest upload.
 7. A file is damaged if it no longer has the size that it was written with. A segment that another process has written
-   is read once instead. A damaged file counts as missing, and is deleted once the latest state can be restored again.
+   is read once instead, and so is the header of the newest snapshot. A damaged file counts as missing, and is deleted
+   once the latest state can be restored again.
 """
 
 from __future__ import annotations
 
+import random
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -29,6 +31,7 @@ from replidict.archive.files import (
     Files,
     Owner,
     SegmentFile,
+    declared_size,
     encode_segment,
     is_intact,
     listing,
@@ -270,6 +273,23 @@ class Uploader:
         else:
             self._damaged.add(file.name)
 
+    def _check_inherited_files(self, part: ArchivePlace) -> bool:
+        """Read some of the files that other processes have written, and return whether those look intact (rule 7)."""
+        unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
+        if len(unread) > CHECK_AT_ONCE:
+            half = CHECK_AT_ONCE // 2  # a program that only runs briefly must not pick the same ones every time
+            unread = unread[-half:] + random.SystemRandom().sample(unread[:-half], half)
+        for file in unread:
+            self._check_segment(part, file)
+        if self._files.snapshots and (newest := self._files.snapshots[-1]).name not in self._intact_sizes:
+            with self._request():
+                size = declared_size(part, newest)
+            if not 0 < size <= self._sizes[newest.name]:
+                self._intact_sizes[newest.name] = size
+                return False
+            self._intact_sizes[newest.name] = self._sizes[newest.name]
+        return not any(file.name in self._damaged for file in unread)
+
     def _descends_from(self, part: Part, content: PartContent) -> bool:
         """Whether this cluster was restored from the one of that part. Each restore raises the revision above those of
         all earlier clusters."""
@@ -427,10 +447,7 @@ class Uploader:
         part = self._part
         assert part is not None
         try:
-            unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
-            for file in unread[-CHECK_AT_ONCE:]:
-                self._check_segment(part, file)
-            if any(file.name in self._damaged for file in unread):
+            if not self._check_inherited_files(part):
                 self._survey()
             if self.doubts != doubts:
                 self.upload(self._origin.facts().applied)

@@ -276,9 +276,10 @@ class RemoteFolder(ArchivePlace):
         return found
 
     @override
-    def read(self, name: str) -> bytes:
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        span = {} if limit is None else {"start": 0, "end": limit}
         with self._system.opened() as (files, root):
-            return bytes(files.cat_file(f"{root}{self._folder}/{name}"))
+            return bytes(files.cat_file(f"{root}{self._folder}/{name}", **span))
 
     @override
     @contextmanager

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 from collections import Counter
 from contextlib import contextmanager, nullcontext
-from itertools import count
+from itertools import count, product
 from types import SimpleNamespace
 
 import msgspec
@@ -19,7 +20,7 @@ from replidict.archive.upload import NodeFacts, Uploader
 from replidict.protocol.peer_messages import Entry
 
 HOUR = 3600
-SNAPSHOT = bytes(4096)
+SNAPSHOT = struct.pack(">16sH10xI", b"SQLite format 3", 4096, 2).ljust(8192)  # two pages
 
 
 class Memory:
@@ -48,8 +49,8 @@ class Memory:
     def folders(self):
         return list({name.partition("/")[0] for name in self.sizes()})
 
-    def read(self, name):
-        return self.files[self._prefix + name]
+    def read(self, name, limit=None):
+        return self.files[self._prefix + name][:limit]
 
     def local(self, name):
         return nullcontext(SimpleNamespace(stat=lambda: SimpleNamespace(st_size=len(self.read(name)))))
@@ -346,8 +347,7 @@ def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_si
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-@pytest.mark.parametrize("length", [0, 30])
-@pytest.mark.parametrize("damaged", range(3))
+@pytest.mark.parametrize(("damaged", "length"), [*product(range(3), [0, 30]), (0, 4096)])
 def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
     """It may be the snapshot or a segment. Until it is replaced, the archive doesn't count as up to date."""
     node.revision, uploader = 10**15, node.uploader(archive)
@@ -374,3 +374,14 @@ def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
         uploader.upload(node.write(seconds=60))
         uploader.tidy()
     assert restorable(archive, node) == between(1, 200) and len(archive.files) < upload.MERGE_AFTER + 5
+
+
+def test_short_runs_also_check_the_older_segments(archive, node):
+    """Each run reads only a few segments, and doesn't know which ones the earlier runs have read."""
+    for _ in range(upload.CHECK_AT_ONCE + 1):
+        node.uploader(archive).upload(node.write())
+    name = min(archive.files)
+    archive.files[name] = cut = archive.files[name][:30]
+    for _ in range(20):
+        node.uploader(archive).tidy()
+    assert cut not in archive.files.values() and restorable(archive, node)[-1] == len(node.log)

@@ -65,6 +65,7 @@ def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
     assert (reader.sizes(), reader.folders()) == ({"part/a": 7, "part/b": 6}, ["part"])
     with reader.sub("part").local("b") as path:
         assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
+    assert (reader.read("part/a", 4), reader.read("part/a", 100)) == (b"writ", b"written")
     assert reader.written_at("part/a") <= reader.written_at("part/b")
     for _ in range(2):
         writer.remove("part/a")
