@@ -36,7 +36,8 @@ class Version(NamedTuple):
     """One change to a key, as `Archive.history` returns it.
 
     Attributes:
-        revision: The revision of the change. `archive.at(revision - 1)` is the state just before it.
+        revision: The revision of the change. `archive.at(revision - 1)` is the state just before it, unless the change
+            is known only from a snapshot, as after a restore.
         time: When the change was made, to within a second, by the leader's clock. None if the change is older than
             the archive's log, or was made below feature level 5.
         kind: "set", "delete" or "expire".

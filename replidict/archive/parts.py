@@ -18,7 +18,7 @@ import shlex
 from pathlib import Path
 from typing import NamedTuple
 
-from replidict.archive.files import Files, listing, local_time
+from replidict.archive.files import Files, Owner, listing, local_time
 from replidict.archive.places import ArchivePlace
 from replidict.archive.urls import for_shell
 from replidict.options import NO_NETWORK
@@ -58,6 +58,14 @@ def part_named(folder: str) -> Part | None:
     """Return the part that a folder's name, path or URL stands for, or None."""
     match = _NAME.fullmatch(os.path.basename(folder))
     return None if match is None else Part(int(match[1]), match[2], match[3])
+
+
+def owner_named(folder: str) -> Owner:
+    """Return the cluster that a part's folder is named after. A copy named `2026-12-28` may belong to any."""
+    part = part_named(folder)
+    if part is None or not len(part.identity) == len(part.cluster_id) == ID_LENGTH:
+        return Owner()
+    return Owner(part.identity, part.cluster_id)
 
 
 def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:

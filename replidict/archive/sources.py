@@ -22,7 +22,7 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.archive.parts import describe_parts, part_named, parts_of, rivals
+from replidict.archive.parts import describe_parts, owner_named, part_named, parts_of, rivals
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.archive.value_file import ValueFile
@@ -141,8 +141,7 @@ class Contents:
         self.place, self.name = place, str(place)
         self.earlier: list[Contents] = []
         """The parts of the clusters that this one was restored or recovered from, oldest first."""
-        part = part_named(self.name)
-        self.owner = Owner() if part is None else Owner(part.identity, part.cluster_id)
+        self.owner = owner_named(self.name)
         """The cluster that all files must belong to, as far as it is known yet."""
         self.written = files.written
         snapshots, self.segments = files
@@ -235,7 +234,7 @@ class _NodeContents(Contents):
             return
         try:
             with ExitStack() as ends:
-                db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
+                db = self._connect(ends)
                 files = self._read(db)
                 cluster_id = schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id
                 has_rows = schema.has_system_rows(schema.format_of(db))
@@ -252,6 +251,10 @@ class _NodeContents(Contents):
     def check_owner(self, owner: Owner, where: str) -> None:
         """A recovered node keeps the snapshots of its old cluster, so only the identity has to agree."""
         super().check_owner(Owner(owner.identity, self.owner.cluster_id or owner.cluster_id), where)
+
+    def _connect(self, ends: ExitStack) -> sqlite3.Connection:
+        uri = readable(self._path / FILE_NAME, ends)
+        return ends.enter_context(closing(sqlite3.connect(uri, uri=True, isolation_level=None)))
 
     def _segments(self, node_id: str) -> list[SegmentFile]:
         prefix = f"{HISTORY}/{node_id}"
@@ -283,7 +286,7 @@ class _NodeContents(Contents):
             segments.sort(key=lambda each: each[1:])
         joined = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
         if not (joined == 0 and segments) and not any(each.index >= joined for each in snapshots):
-            self._table = Loaded(load_state(db, applied, make_item=ValueFile().make_item), applied.term)
+            self._table = _load_table(db, applied)
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
 
@@ -314,6 +317,19 @@ class _NodeContents(Contents):
         if file.name != FILE_NAME:
             return super().load(file, progress)
         table, self._table = self._table, None  # a replay changes the state, so it can be used only once
-        if table is None:
-            raise StorageError(f"{self._path / FILE_NAME} has been read already")
-        return table
+        if table is not None:
+            return table
+        try:
+            with ExitStack() as ends:
+                db = self._connect(ends)
+                db.execute("BEGIN")
+                applied = schema.read_metadata(schema.metadata_rows(db))["applied"]
+                if applied.index != file.index:  # like a snapshot that was pruned, this makes the read begin again
+                    raise FileNotFoundError("the node has saved a later state")
+                return _load_table(db, applied)
+        except (KeyError, schema.Damage, *FAILURES) as error:
+            raise StorageError(f"{self._path / FILE_NAME}: can't be read: {error}") from error
+
+
+def _load_table(db: sqlite3.Connection, applied: schema.Applied) -> Loaded:
+    return Loaded(load_state(db, applied, make_item=ValueFile().make_item), applied.term)

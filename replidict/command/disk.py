@@ -405,6 +405,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     never overwritten. To use the backup, run `replidict restore`.
     """
     check_is_file(file)
+    check_is_local(file, "FILE")
     try:
         with new_file(file) as (temporary, _):
             made = _receive(client, temporary)
@@ -420,6 +421,12 @@ def check_is_file(path: Path | str) -> None:
     """Raise `click.UsageError` for `-`, because a backup can't be read from or written to a pipe."""
     if str(path) == "-":
         raise click.UsageError("a backup is a file, not standard input or output: give its name")
+
+
+def check_is_local(path: Path, argument: str) -> None:
+    """Raise `click.UsageError` for a URL, which would be taken for a folder such as `s3:`."""
+    if is_url(path):
+        raise click.UsageError(f"{argument} is created on this machine, so it must be a path, not a URL")
 
 
 def _receive(client: Client, temporary: Path) -> Snapshot:

@@ -27,7 +27,10 @@ _CLOCK = re.compile(
     re.IGNORECASE,
 )
 _OFFSET = re.compile(r"(?:UTC|GMT)?([+-])(\d\d?)(?::?([0-5]\d))?(?: [A-Z]+|\[.*\])?")
-_COMPACT = re.compile(r"\d{4}-?(\d\d-?\d\d|W\d\d-?\d)([T ](\d\d|\d{4}|\d{6}(\.\d+)?)(Z|[+-][\d:]+)?)?")
+# Only seconds may have a fraction: `fromisoformat` would read 03.45 as 03:00:00.45.
+_ISO = re.compile(
+    r"\d{4}-?(\d\d-?\d\d|W\d\d(-?\d)?)([^\d+]\d\d(:?\d\d(:?\d\d([.,]\d+)?)?)?( ?(Z|[+-]\d\d(:?[0-5]\d){0,2}))?)?"
+)
 _WEEKDAY = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]* ")
 _DATES = ("%Y-%m-%d", "%Y/%m/%d", "%b %d %Y", "%B %d %Y", "%d %b %Y", "%d %B %Y", "%d/%b/%Y", "%d.%m.%Y")
 
@@ -40,8 +43,10 @@ def parse_moment(text: str, now: dt.datetime | None = None) -> When:
     """Return the revision or the time that a text means. Raises `click.BadParameter` with the reason otherwise."""
     text, now = " ".join(text.split()), now or dt.datetime.now(dt.UTC)
     try:
-        if re.fullmatch(r"0\d\d\d", text):
+        if re.fullmatch(r"0\d[0-5]\d", text):
             raise _Unclear(f"is ambiguous: write {text[:2]}:{text[2:]} for the time, or {int(text)} for the revision")
+        if re.fullmatch(r"\d{1,3}(,\d{3})+", text):
+            raise _Unclear(f"has commas: write the revision as {text.replace(',', '')}")
         if text.isdecimal():
             return int(text)
         found = _parse_time(text, now)
@@ -68,8 +73,8 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
         return now - dt.timedelta(seconds=sum(float(number) * _SECONDS[unit[0]] for number, unit in amounts))
     if re.fullmatch(r"@\d+(\.\d+)?|\d{10}\.\d+", text):  # a Unix time, as `--json` prints it
         return dt.datetime.fromtimestamp(float(text.lstrip("@")), dt.UTC)
-    if _COMPACT.fullmatch(text):
-        return _with_offset(dt.datetime.fromisoformat(text))
+    if _ISO.fullmatch(text):
+        return _with_offset(dt.datetime.fromisoformat(re.sub(" (?=[Z+-])", "", text)))
     if (match := _CLOCK.fullmatch(text)) is None:
         if re.search(r"(^|[ T])\d\d?(:\d\d)?[.,]\d", text):
             raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")

@@ -25,8 +25,7 @@ from replidict.archive.node_files import noted_archive
 from replidict.archive.replay import When, reading
 from replidict.archive.sources import Contents
 from replidict.archive.urls import for_shell
-from replidict.client import UnreachableError
-from replidict.command.disk import archive_location, check_is_file, describe_address
+from replidict.command.disk import archive_location, check_is_file, check_is_local, describe_address
 from replidict.command.literals import for_scripts, hint_at_prefix, literal_key_option, read, shown, utf8
 from replidict.command.lock import connect_without_copy
 from replidict.command.moments import parse_moment
@@ -90,10 +89,14 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
             click.echo(f"Warning: the history may be incomplete. {gap}", err=True)
         if listing.last is None:
             what = f"any key under {prefix!r}" if key is None else f"the key {key!r}"
-            raise Failure(f"the archive has no version of {what}")
+            advice = "" if key is None or literal_key else ". For all keys that begin with that, use --prefix"
+            raise Failure(f"the archive has no version of {what}{advice}")
         listing.print()
-    if listing.last.before is not None and not as_json:
-        click.echo(f"Hint: --at {listing.last.before} is the state just before the last change", err=True)
+    if (before := listing.last.before) is not None and not as_json:
+        state = "the state just before the last change"
+        if before != listing.last.revision - 1:
+            state = "the last state before a restore or a gap. The archive lacks the state just before the last change"
+        click.echo(f"Hint: --at {before} is {state}", err=True)
 
 
 def _has_prefix(prefix: str, key: Hashable) -> bool:
@@ -237,21 +240,34 @@ def _source_of_node() -> ParameterSource | None:
 
 def _open(archive: str, node: str, timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
     """Open the dict of `--node` or, if that was not typed, of the directory that is the archive. `REPLIDICT_NODE` may
-    have been exported for another cluster, so it counts only if the directory's node can't be reached."""
+    have been exported for another cluster, so it counts only if the directory's node can't be used."""
     path = expand_home(archive)
     address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
-    if address == NO_NETWORK:
-        try:
-            return ReplicatedDict(path, timeout=timeout, options=_options_for(path))
-        except directory.InUseError:
-            return _attach(path, timeout)
-    if address is not None:
-        try:
-            return connect_without_copy([address], timeout, protection)
-        except UnreachableError:
-            if _source_of_node() is ParameterSource.DEFAULT:
-                raise
-    return connect_without_copy(nodes_of(node), timeout, protection)
+    if address is None:
+        return connect_without_copy(nodes_of(node), timeout, protection)
+    is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address
+    try:
+        d = (
+            _open_directory(path, timeout)
+            if address == NO_NETWORK
+            else connect_without_copy([address], timeout, protection)
+        )
+    except ReplidictError:
+        if address == NO_NETWORK or not is_other_exported:
+            raise
+        return connect_without_copy(nodes_of(node), timeout, protection)
+    if is_other_exported:
+        click.echo(
+            f"Hint: REPLIDICT_NODE is not used, because {path} has its own node. To use it, pass --node", err=True
+        )
+    return d
+
+
+def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
+    try:
+        return ReplicatedDict(path, timeout=timeout, options=_options_for(path))
+    except directory.InUseError:
+        return _attach(path, timeout)
 
 
 def _options_for(path: Path) -> Options:
@@ -290,6 +306,7 @@ def restore(archive: str, data: Path, when: When, address: str | None, as_json: 
     the directory to create for the first node, which other nodes can then join.
     """
     check_is_file(archive)
+    check_is_local(data, "DATA")
     own = NO_NETWORK if address is None else member_of(address)
     with progress("Restoring") as show:
         restored = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)

@@ -37,6 +37,14 @@ def test_a_time_as_people_type_and_paste_it(text):
     assert parse_moment(text, NOW) == THEN
 
 
+@pytest.mark.parametrize("separator", "T t_-/")
+def test_the_iso_forms_that_earlier_releases_took(separator):
+    """Scripts make them with commands such as `date +%Y%m%d-%H%M%S`."""
+    for day in ("2026-12-28", "20261228", "2026-W53-1"):
+        for clock in ("03:05", "0305", "030500,0", "03:05:00.0", "0805Z", "0905 +0100", "09:05:30+01:00:30"):
+            assert parse_moment(day + separator + clock, NOW) == THEN
+
+
 def test_a_time_that_a_command_prints():
     """It means the same when it is retyped without its offset."""
     seconds = THEN.timestamp()
@@ -53,6 +61,7 @@ def test_a_time_that_a_command_prints():
         ("2026-12-28 03.45", "ambiguous"),
         ("2026-12-28T03:45.5", "ambiguous"),
         ("0345", "03:45 for the time, or 345 for the revision"),
+        ("30,000", "write the revision as 30000"),
         ("01/02/2026 03:05", "2026-01-02 or 2026-02-01"),
         ("03:05 CST", "ambiguous time zone"),
         ("2026-11-01 01:30", "'2026-11-01 01:30:00-04:00' or '2026-11-01 01:30:00-05:00'"),
@@ -64,3 +73,8 @@ def test_a_time_is_never_guessed(text, reason):
     """The error gives the reason."""
     with pytest.raises(click.BadParameter, match=reason):
         parse_moment(text, NOW)
+
+
+def test_a_revision_with_leading_zeros():
+    """The names of snapshots have those. Such a number is ambiguous only if it could be a time."""
+    assert parse_moment("0099") == parse_moment("000000000099") == 99

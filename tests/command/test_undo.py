@@ -60,7 +60,7 @@ def test_a_dict_without_a_network(tmp_path):
     for arguments, status, message in [
         (("history", tmp_path / "d", "-k", "[]"), 2, "can't be a key"),
         (("history", tmp_path / "d"), 2, "either a KEY or --prefix"),
-        (("history", tmp_path / "d", "unknown"), 1, "no version of the key"),
+        (("history", tmp_path / "d", "unknown"), 1, "no version of the key 'unknown'. For all keys that begin"),
         (("revert", tmp_path / "d", "--at", "3d ago"), 1, "It has the revisions 0 to 3"),
         (("revert", tmp_path / "d", "--at", "5ms ago"), 2, "neither a revision"),
         (("revert", tmp_path / "d", "--at", 1, "--prefix", ""), 2, "--prefix is empty"),
@@ -112,7 +112,7 @@ def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
         assert re.search(
             rf"revision 1 of the cluster {cluster}, written at 20.*\n.*{cluster}, through {address}", done.stderr
         )
-        assert flags.get("beta", linearizable=True) == 1
+        assert flags.get("beta", linearizable=True) == 1 and "REPLIDICT_NODE is not used" in done.stderr
         for source, *more in [["gone"], ["archive"], ["archive", "--dry-run"], ["flags", "--node", other]]:
             arguments = ("revert", tmp_path / source, *at, *more)
             refused = run(*arguments, REPLIDICT_NODE=other)
@@ -153,6 +153,7 @@ def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     listed = run("history", archive, "--prefix", "user")
     changes = ["set user_a", "delete user_a", "set user_b", "set user_a", "delete user_b"]
     assert [" ".join(line.split()[-2:]) for line in listed.stdout.splitlines()[1:]] == changes
+    assert "--at 4 is the last state before a restore" in listed.stderr
     lines = run("history", archive, "--prefix", "user", "--json").stdout.splitlines()
     assert ["{kind} {key}".format(**json.loads(line)) for line in lines] == changes
     with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
@@ -215,3 +216,35 @@ def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
         run_advice(str(refused.value), REPLIDICT_ARCHIVE=url)
         write(tmp_path / "d", url, address, k=None)
     assert "%2Fword" not in str(refused.value) + (tmp_path / "d/archive-location").read_text()
+
+
+def test_a_copy_of_an_archive_in_a_folder_named_by_date(tmp_path):
+    """Such a name looks like that of a part, but says nothing about the cluster."""
+    write(tmp_path / "d", tmp_path / "archive", k=1)
+    copy = shutil.copytree(next(tmp_path.glob("archive/*")), tmp_path / "copies/2026-12-28")
+    assert Archive(copy).at() == Archive(copy.parent).at() == {"k": 1}
+
+
+def test_a_url_does_not_become_a_folder(tmp_path, monkeypatch):
+    """The arguments of `restore` were swapped, or a backup was meant to go to a bucket."""
+    monkeypatch.chdir(tmp_path)
+    with ReplicatedDict("d", address=(address := free_addresses(1)[0]), options=QUICK, timeout=120) as d:
+        d["k"] = 1
+        for command in [("restore", "d"), ("backup", "--node", address)]:
+            refused = run(*command, "memory://me:hidden@bucket/d")
+            assert refused.exit_code == 2 and "not a URL" in refused.stderr and "hidden" not in refused.stderr
+    assert os.listdir() == ["d"]
+
+
+def test_revert_uses_the_exported_node_if_that_of_the_directory_refuses(tmp_path):
+    """The cluster has moved, and one with another secret listens at its old address."""
+    old, new = free_addresses(2)
+    write(tmp_path / "old", None, old, k=1)
+    ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", new)
+    with (
+        ReplicatedDict(tmp_path / "other", address=old, secret=os.urandom(32).hex(), options=QUICK, timeout=120),
+        ReplicatedDict(tmp_path / "new", address=new, options=QUICK, timeout=120) as d,
+    ):
+        d.clear()
+        done = run("revert", tmp_path / "old", "--at", 1, "--timeout", 30, REPLIDICT_NODE=new)
+        assert d.get("k", linearizable=True) == 1, done.output

@@ -1,0 +1,60 @@
+"""After a rollback, the previous release can use the archive and the history that this one has written."""
+
+import os
+import subprocess
+import sys
+
+from replidict import Archive, Options, ReplicatedDict
+from replidict.version import OLDEST
+from tests.compat import old_release
+
+HELD = Options(max_feature_level=OLDEST.level)
+
+ROLLED_BACK = f"""
+from replidict import Archive, ReplicatedDict, __version__
+
+assert __version__ == {OLDEST.version!r}
+for source in ("d", "archive"):
+    assert [each.value for each in Archive(source).history("k")][-3:] == [1, 2, 3]
+    assert Archive(source).at(Archive(source).history("k")[-2].revision)["k"] == 2
+    ReplicatedDict.restore(source, source + "-restored")
+    with ReplicatedDict(source + "-restored", timeout=120) as d:
+        assert d["k"] == 3
+with ReplicatedDict("d", archive="archive", timeout=120) as d:
+    d["k"] = 4
+"""
+
+
+def test_both_releases_read_and_continue_one_archive(tmp_path):
+    """The dict was restored, so that there are snapshots as well as segments."""
+    path, archive = tmp_path / "d", tmp_path / "archive"
+    ReplicatedDict(tmp_path / "first", options=HELD, timeout=120).close()
+    ReplicatedDict.restore(tmp_path / "first", path)
+
+    def write(value, others=0):
+        with ReplicatedDict(path, archive=archive, options=HELD, timeout=120) as d:
+            d["k"] = value
+            for number in range(others):
+                d["other"] = str(number) * 500_000
+
+    write(1)
+    write(2, others=10)
+    write(3)
+    assert all(any(tmp_path.glob(each)) for each in ("archive/*/*.db", "archive/*/*.log", "d/history/*/*.log"))
+    environment = os.environ | {"PYTHONPATH": str(old_release.sources(OLDEST.version))}
+    subprocess.run([sys.executable, "-c", ROLLED_BACK], cwd=tmp_path, env=environment, check=True)
+    write(5)
+    assert len(os.listdir(archive)) == 1
+    for source in (path, archive):
+        assert [each.value for each in Archive(source).history("k")] == [1, 2, 3, 4, 5]
+
+
+def test_the_last_revision_before_the_rise_without_a_history(tmp_path):
+    """That state is replayed twice, and the node's state table is the only place to start from."""
+    with ReplicatedDict(tmp_path / "first", options=HELD, timeout=120) as d:
+        d["k"] = "right"
+    ReplicatedDict.restore(tmp_path / "first", tmp_path / "d")
+    with ReplicatedDict(tmp_path / "d", options=Options(snapshot_retain=0), timeout=120) as d:
+        before = d.revision
+        d["k"] = "wrong"
+        assert Archive(tmp_path / "d").at(before) == {"k": "right"}
