@@ -58,6 +58,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     insecure: bool = False
     copy: bool | str | list[str] | None = None
     options: dict[str, Any] = {}
+    max_feature_level: int | None = None
 
     @classmethod
     def parse(cls, section: object) -> Section:
@@ -123,9 +124,9 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         if unknown := self.options.keys() - {field.name for field in fields(Options)}:
             raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
         tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=listed(self.tls.names))
-        credentials = {name: getattr(self, name) for name in ("secret", "secret_file", "token", "token_file")}
+        names = "secret", "secret_file", "token", "token_file", "insecure", "max_feature_level"
         options = msgspec.convert(self.options, Options, strict=False)
-        return {**with_files(credentials), "tls": tls, "insecure": self.insecure, "options": options}
+        return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})
 
 
 def _check_own_port(address: str, peers: list[str]) -> None:

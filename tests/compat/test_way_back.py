@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from replidict import Options, ReplicatedDict
 from replidict.command.main import main
 from replidict.contrib.opened import open_dict
+from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import parse_url
 from replidict.node import feature_level
 from replidict.runtime.threads import clock
@@ -71,3 +72,9 @@ def test_a_url_can_hold_the_level(tmp_path):
     url = f"replidict://{tmp_path.as_posix()}?share=false&max_feature_level={OLDEST.level}"
     with open_dict(**parse_url(url)) as d:
         assert d.status().feature_level == OLDEST.level
+
+
+def test_patronis_url_can_hold_the_level():
+    """Its section has a fixed list of settings."""
+    url = f"replidict:///data?address=127.0.0.1:7000&peers=&max_feature_level={OLDEST.level}"
+    assert Section.parse({"data_dir": url}).arguments()["options"] == HELD
