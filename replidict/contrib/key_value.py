@@ -16,7 +16,6 @@ import datetime as dt
 import json
 import os
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
@@ -31,7 +30,8 @@ from key_value.aio.stores.base import (
 )
 from typing_extensions import override
 
-from replidict import AccessDenied, EncodingError, ReplicatedDict
+from replidict import EncodingError, ReplicatedDict
+from replidict.api.for_adapters import Lookup
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
@@ -200,12 +200,10 @@ class ReplidictStore(
     async def _clear(self, prefix: str) -> None:
         """Remove the entries whose keys begin with `prefix`, and their deadlines."""
         a = self._opener().aio
-
-        async def clear_second_keys() -> None:
-            with suppress(AccessDenied):  # from feature level 6 on, a token needs no right to them
-                await a.sub(DEADLINES + prefix).clear()
-
-        await asyncio.gather(clear_second_keys(), (a.sub(prefix) if prefix else a).clear())
+        # From feature level 6 on, there are usually no second keys, and a token needs no right to them.
+        second_keys = await Lookup(a.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
+        parts = [DEADLINES + prefix, prefix] if second_keys else [prefix]
+        await asyncio.gather(*((a.sub(part) if part else a).clear() for part in parts))
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:

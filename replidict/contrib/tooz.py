@@ -105,7 +105,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
             if isinstance(given := options.get(name), list | tuple) and len(given) != 1:
                 arguments[name] = given
-        arguments.setdefault("copy", [GROUPS, MEMBERS])
+        arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
         self._ttl = float(arguments.pop("timeout", TTL))
         self._url, self._arguments = parsed_url, arguments  # tooz has merged the URL's query into the options
         self._leading: dict[bytes, Lock] = {}

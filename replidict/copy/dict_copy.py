@@ -311,8 +311,8 @@ class DictCopy(ABC):
 
     @property
     def lock_names(self) -> Collection[str]:
-        """The names of the locks that are held or waited for."""
-        return self.machine.coordination.locks.by_name.keys()
+        """The names of the locks that transactions hold or wait for."""
+        return self.machine.coordination.locks.of_transactions.keys()
 
     @property
     def keeps_wall_deadlines(self) -> bool:

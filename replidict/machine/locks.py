@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from replidict.errors import LockLost
+from replidict.machine.access.rights import TRANSACT_LOCK
 from replidict.machine.clock import ClusterClock
 
 EXCLUSIVE = 0
@@ -73,6 +74,8 @@ class LockTable:
 
     def __init__(self, clock: ClusterClock, dirty: set[str], requests: list[int]) -> None:
         """The names of changed rows are added to `dirty`. Granted and ended requests are added to `requests`."""
+        self.of_transactions: dict[str, None] = {}
+        """The names of the locks that `transact` has taken."""
         self.by_name: dict[str, LockRecord] = {}
         self.token = 0
         """The largest token so far."""
@@ -86,7 +89,7 @@ class LockTable:
         request is in the queue, or False if `wait` is False."""
         lock = self.by_name.get(name)
         if lock is None:
-            lock = self.by_name[name] = LockRecord(permits)
+            lock = self._add(name, LockRecord(permits))
         elif lock.permits != permits:
             raise OtherKind(f"{name!r} is {_kind(lock.permits)}, as long as anyone holds it, not {_kind(permits)}")
         request = ticket.request
@@ -150,6 +153,12 @@ class LockTable:
         del self._of_lease[ticket.lease][request]
         self._requests.append(request)
 
+    def _add(self, name: str, lock: LockRecord) -> LockRecord:
+        self.by_name[name] = lock
+        if name.startswith(TRANSACT_LOCK):
+            self.of_transactions[name] = None
+        return lock
+
     def _settle(self, name: str, lock: LockRecord) -> None:
         while (ticket := lock.next()) is not None:
             self.token += 1
@@ -160,6 +169,7 @@ class LockTable:
             self._requests.append(ticket.request)
         if not lock.holders:
             del self.by_name[name]
+            self.of_transactions.pop(name, None)
         self._dirty.add(f"lock:{name}")
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -177,7 +187,7 @@ class LockTable:
         for name, data in rows:
             row = msgspec.msgpack.decode(data, type=_LockRow)
             holders, queue = ({ticket.request: ticket for ticket in each} for each in (row.holders, row.queue))
-            self.by_name[name] = LockRecord(row.permits, holders, queue)
+            self._add(name, LockRecord(row.permits, holders, queue))
             self.holders, self.waiters = self.holders + len(holders), self.waiters + len(queue)
             for ticket in (*row.holders, *row.queue):
                 self._of_lease.setdefault(ticket.lease, {})[ticket.request] = name

@@ -12,7 +12,8 @@ Rules:
    connects again once the level has risen.
 6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
 7. With an access token, the copy has only what that may read. New rights take effect with the update that has their
-   keys. If the token has ended or lost a right, the copy stops.
+   keys. If the token has ended or lost a right, the copy stops. Until the copy is first shown, its node may lag behind
+   an update of the token, so the first rights are not final.
 8. Sending a read and receiving its answer change nothing else. So if that is all that has happened, a step is *short*,
    and leaves the link, the leases and the writes alone.
 """
@@ -34,6 +35,7 @@ from typing_extensions import override
 from replidict.copy import effects as fx
 from replidict.copy.loop import LONGEST_PAUSE
 from replidict.copy.queries import pack_text
+from replidict.copy.reads import Read
 from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import AccessDenied, ReadTimeout, ReplidictError
 from replidict.machine.access.guard import LEASES_MAX
@@ -54,6 +56,9 @@ from replidict.transport.framing import WireError
 from replidict.version import OLDEST
 
 logger = Logger(__name__)
+
+_OWN_KEYS = "replidict."
+"""Adapters copy keys with this prefix if their token allows it. From feature level 6 on, it doesn't have to."""
 
 
 class PartialCopy(RemoteCopy):
@@ -98,6 +103,7 @@ class PartialCopy(RemoteCopy):
         self._series: set[str] = set()
         self._granted: msg.Granted | None = None  # the rights that come with the next update
         self._generation: int | None = None
+        self._catching_up: tuple[Read, float] | None = None  # a barrier, and when to stop waiting for it
         self._token_ended: AccessDenied | None = None
         self._waits_for_level = False  # rule 5
         self.locks.standing_of = self._standing_of
@@ -153,7 +159,7 @@ class PartialCopy(RemoteCopy):
     @property
     @override
     def lock_names(self) -> Collection[str]:
-        """Only the locks of transactions, as of the last update."""
+        """As of the last update."""
         return super().lock_names if self._progress is None else self._progress.transact_locks
 
     @property
@@ -296,18 +302,31 @@ class PartialCopy(RemoteCopy):
         if granted is None:
             return None
         access = Access(granted.name, granted.read, granted.write)
-        for prefix in self._wanted:
-            if prefix and not access.visible(prefix):  # it would look empty
-                self._token_ended = AccessDenied(
-                    f"{access.reads_nothing(prefix)}: give it that right, or remove the prefix from copy="
-                )
-        if self._generation not in (None, granted.generation):
+        if self.is_readable and self._generation != granted.generation:
             self._token_ended = access.narrowed()
         self._generation = granted.generation
         return access
 
+    @override
+    def show_copy(self) -> None:
+        """Raise `AccessDenied` instead if a copied prefix would look empty, even once the node is current (rule 7)."""
+        access, now = self.access, self.link.clock()
+        needed = [each for each in self._wanted if each and not each.startswith(_OWN_KEYS)]
+        if access is None or not (unreadable := [each for each in needed if not access.visible(each)]):
+            super().show_copy()
+            return
+        if self._catching_up is None:
+            self._catching_up = Read(self._wake), now + self.timeout / 4
+            self.reads.submit(self._catching_up[0])
+        barrier, deadline = self._catching_up
+        if barrier.answered or now >= deadline:
+            why = access.reads_nothing(unreadable[0])
+            raise AccessDenied(f"{why}: give it that right, or remove the prefix from copy=")
+
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
+        if not self.is_readable and self.access is not None and message.why == str(self.access.narrowed()):
+            raise WireError("closed", "the token has changed")  # rule 7
         self._token_ended = AccessDenied(message.why)
         if message.is_complete:
             for outcome in decoded(fx.decode_effects, message.outcomes):

@@ -63,7 +63,7 @@ CACHES = {
 OTHERS = {
     ("apscheduler/",): lambda **arguments: ReplidictJobStore(**arguments)._d,
     ("celery/shop/",): of_celery,
-    ("tooz/groups/", "tooz/members/"): of_tooz,
+    ("tooz/",): of_tooz,
 }
 
 

@@ -285,3 +285,26 @@ def test_an_adapter_without_rights_does_not_stop_the_others(node, tmp_path):
     with pytest.raises(AccessDenied, match="needs write access to b/"):
         denied.get("key")
     assert allowed.get("key") == 1
+
+
+def test_a_call_runs_again_if_another_has_reconnected_first(node, tmp_path):
+    """The other call, as of another thread, closes the dict that this one has already chosen."""
+    url = url_with(node, tmp_path, node.create_token("old", write=""))
+    cache, other = ReplidictCache(url), ReplidictCache(url)
+    cache.set("key", 1)
+    url_with(node, tmp_path, node.create_token("new", write=""))
+    cache._stored = lambda value: (node.revoke_token("old"), other.get("key"), value)[-1]
+    assert cache.set("key", 2) and other.get("key") == 2
+
+
+def test_tooz_locks_need_no_rights_to_groups(node, tmp_path):
+    """Such a token worked with release 0.5.0."""
+    coordinator = coordination.get_coordinator(
+        url_with(node, tmp_path, node.create_token("a", write="tooz/locks/")), b"me"
+    )
+    coordinator.start()
+    try:
+        with coordinator.get_lock(b"lock"):
+            assert node.locks()
+    finally:
+        coordinator.stop()

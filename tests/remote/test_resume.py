@@ -9,6 +9,8 @@ from replidict import AccessDenied, Options, ReplicatedDict
 from replidict.copy.effects import Row, decode_effects
 from replidict.node import deadline_history
 from replidict.protocol import copy_messages as msg
+from replidict.remote.partial_copy import PartialCopy
+from replidict.server.feeds.effect_feed import EffectFeed
 from tests.support.clusters import free_addresses, standing_still, wait_until
 from tests.support.command import run
 from tests.support.internals import copy_of
@@ -174,3 +176,40 @@ def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
     with connect() as web, ThreadPoolExecutor() as pool:
         (d if scanner == "token" else node).transact(add_up, attempts=6)
     assert not any(order.exception() for order in orders)
+
+
+def test_a_transaction_does_not_search_other_locks(node):
+    """Each one looks for the locks of prefixes, and a dict may have a lock for every customer."""
+    with node.lock("customer/1"):
+        assert not copy_of(node).lock_names
+
+
+def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
+    """The lock outlives its ttl while the first update of a new connection is held up."""
+    with d.lock("shop/lock", ttl=4) as held:
+        with monkeypatch.context() as stalled:
+            with away(d):
+                stalled.setattr(EffectFeed, "_has_room", lambda self: False)
+            node.set("timer", 1, ttl=5)
+            wait_until(lambda: "timer" not in node, "the ttl has passed")
+        d.set("shop/a", 2, fence=held)
+        assert not held.lost.is_set()
+
+
+@pytest.mark.parametrize("write", [["shop/", "flags/"], ["flags/"]], ids=["widened", "narrowed"])
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, write, moves):
+    """Its first update still has the rights from before the token was updated."""
+    token, take_rights = node.create_token("shop", write="shop/"), PartialCopy._take_rights
+
+    def catch_up(copy):
+        if not copy.has_state:
+            pool.submit(node.update_token, "shop", write=write).result()
+            if moves:
+                copy.link.connection.close()
+        return take_rights(copy)
+
+    monkeypatch.setattr(PartialCopy, "_take_rights", catch_up)
+    address = node.status().address
+    with ThreadPoolExecutor() as pool, ReplicatedDict.connect(address, token=token, copy="flags/", timeout=60) as d:
+        assert d.sub("flags/").snapshot() == {"a": 1} and d.set("flags/b", 1)

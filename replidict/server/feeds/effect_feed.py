@@ -126,7 +126,7 @@ class EffectFeeds:
             feed.begin_again()
 
     def _find_transact_locks(self) -> None:
-        self._note_transact_locks(name for name in self.node.lock_names if name.startswith(TRANSACT_LOCK))
+        self._note_transact_locks(self.node.lock_names)
 
     def _note_transact_locks(self, names: Iterable[str]) -> None:
         self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
