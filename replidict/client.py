@@ -117,6 +117,8 @@ class Client:
         """Whether this client may have sent a `WriteRequest`. It is set just before the first byte is sent."""
         self.meanwhile: Callable[[], object] = lambda: None
         """Called before each wait for an answer. A node that is working on a request sends pings, which end a wait."""
+        self.warn: Callable[[str], object] = lambda text: None
+        """Called with the node's warning about a listing or a watch."""
         self._security, self._any_name = security, any_name
         self._closed: ReplidictError | None = None
         self._ids = 0
@@ -203,7 +205,12 @@ class Client:
         """
         request = self._send(kind, *args, **kwargs)
         try:
-            while not isinstance(reply := self._next(request, inf), msg.DoneAnswer):
+            while True:
+                reply = self._next(request, inf)
+                if isinstance(reply, msg.DoneAnswer | msg.EventsAnswer) and reply.warning:
+                    self.warn(reply.warning)
+                if isinstance(reply, msg.DoneAnswer):
+                    return
                 assert isinstance(reply, request.answer)
                 yield cast(Result, reply)
         except GeneratorExit:

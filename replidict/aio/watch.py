@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable
 from typing import Any, Self
 
 from typing_extensions import override
@@ -118,6 +118,6 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
         return await self._next(timeout)
 
 
-def limit_to(watch: Watch[str, Any], prefixes: Iterable[str]) -> None:
-    """Make a new watch leave out the keys that have none of these prefixes, without decoding their values."""
-    watch._reader.limit_to(prefixes)
+def limit_to(watch: Watch[str, Any], wanted: Callable[[Hashable], bool]) -> None:
+    """Make a new watch leave out the full keys that are not wanted, without decoding their values."""
+    watch._reader.limit_to(wanted)

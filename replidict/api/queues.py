@@ -915,6 +915,7 @@ def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, J
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
     own = core.keyspace.full_prefix("")
     counts = sorted(core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout)).job_counts.items())
+    core.keyspace.warn_if_unreadable(own)
     return {prefix: JobCounts(*each) for prefix, each in counts if prefix}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
@@ -233,9 +233,9 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         read_up_to = self._read_up_to
         return self.cursor.revision if read_up_to is None else read_up_to
 
-    def limit_to(self, prefixes: Iterable[str]) -> None:
-        """Leave out the changes to keys that have none of these prefixes. Snapshots are not affected."""
-        self.cursor.interest = replace(self._interest, only=tuple(map(self._keyspace.full_prefix, prefixes)))
+    def limit_to(self, wanted: Callable[[Hashable], bool]) -> None:
+        """Leave out the changes whose full keys are not wanted. Snapshots are not affected."""
+        self.cursor.interest = replace(self._interest, only=wanted)
 
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None

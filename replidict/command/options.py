@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
-from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError
+from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError, printable
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
@@ -248,13 +248,19 @@ def connector(node: str, timeout: float, protection: Protection) -> Callable[...
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
     security = security_for((exposed or nodes)[0], **protection)
 
+    @functools.cache
+    def warn_once(text: str) -> None:
+        click.echo(f"Warning: {printable(text)}", err=True)
+
     def connect(to: str | None = None) -> Client:
         nonlocal security
         if to is not None and security.tls is not None:
             # Reload the certificates: they may have been replaced during a long `watch`. Don't use
             # `read_certificates`, which requires a node name that a client certificate may lack.
             security = replace(security)
-        return first_current(nodes if to is None else [to], security, timeout)
+        client = first_current(nodes if to is None else [to], security, timeout)
+        client.warn = warn_once
+        return client
 
     return connect
 

@@ -48,12 +48,12 @@ class Interest:
     encoded: bytes | None = None
     """The encoded key, for a watch that a node has to be told of."""
 
-    only: tuple[str, ...] | None = None
-    """If given, changes are left out unless their key has one of these prefixes. They may still wake the watcher."""
+    only: Callable[[Hashable], bool] | None = None
+    """If given, changes are left out unless this is true of their key. They may still wake the watcher."""
 
     def covers(self, key: Hashable) -> bool:
         """Whether the watcher wants changes to a key. `key` is the place of that key."""
-        if self.only is not None and not (type(key) is str and key.startswith(self.only)):
+        if self.only is not None and not self.only(key):
             return False
         if self.key is not None:
             return key in self.key

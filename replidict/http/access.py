@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+from collections.abc import Hashable
 from functools import partial
 from typing import Any
 
@@ -34,7 +35,7 @@ from replidict.errors import AccessDenied, ReplidictError, brief, printable
 from replidict.http.limits import Responses
 from replidict.http.problems import Problem, problem_of
 from replidict.http.requests import path_of
-from replidict.machine.access.rights import Touch
+from replidict.machine.access.rights import Touch, redacted
 from replidict.machine.access.tokens import TokenRecord
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
@@ -87,7 +88,7 @@ class Caller:
                 self._token.access.check(*touches)
             except AccessDenied as error:
                 subject = f"the token {self._token.access.name!r}"
-                self._log.log(subject, clock(), f"refused: {printable(str(error))}", most=REFUSAL_LINES)
+                self._log.log(subject, clock(), f"refused: {printable(redacted(str(error)))}", most=REFUSAL_LINES)
                 raise
 
     def check_key(self, key: str, writes: bool) -> None:
@@ -95,11 +96,12 @@ class Caller:
         self.check(Touch("key", self._under + key, writes))
 
     async def check_valid(self) -> None:
-        """Raise `AccessDenied` if the caller's token has ended or lost a right since the request began."""
+        """Raise `AccessDenied` if the caller's token has ended or lost a right. Take over any new rights."""
         if self._token is not None:
             current = await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN)
             if (error := self._token.access.refusal(None if current is None else current.access)) is not None:
                 raise error
+            self._token = current
 
     def check_room(self) -> None:
         """Raise `Problem` if the caller's token has left too much unread. Call this after the last wait before making a
@@ -108,10 +110,17 @@ class Caller:
             self._responses.check_room(self.token_id)
 
     def visible(self, prefix: str) -> list[str]:
-        """Return the prefixes of what the caller may read under this prefix, sorted. None begins with another."""
+        """Return the prefixes of what the caller may read under this prefix, sorted. None begins with another. Logs a
+        warning if there are none."""
         if self._token is None:
             return [prefix]
+        if warning := self._token.access.listing_warning(self._under + prefix):
+            self._log.log(f"listings of the token {self._token.access.name!r}", clock(), printable(warning))
         return [each.removeprefix(self._under) for each in self._token.access.visible(self._under + prefix)]
+
+    def sees_key(self, full_key: Hashable) -> bool:
+        """Whether the caller may read a key of the whole dict."""
+        return self._token is None or self._token.access.may_read(full_key)
 
     def sees_queue(self, prefix: str) -> bool:
         """Whether the caller may read a queue."""

@@ -124,8 +124,8 @@ class Watches:
         if not self._open.take(caller.token_id, MAX_WATCHES):
             watch.close()
             raise Problem("busy", f"{self._open.total} clients watch this node, and it takes no more: try another node")
-        if (visible := caller.visible(prefix)) != [prefix]:
-            limit_to(watch, visible)
+        if caller.visible(prefix) != [prefix]:
+            limit_to(watch, caller.sees_key)
         return EventStream(self._events(watch, caller), partial(self._open.give_back, caller.token_id))
 
     async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:

@@ -147,8 +147,7 @@ class Keyspace:
 
     def warn_if_unreadable(self, full_prefix: str) -> None:
         """Warn once of a listing or a watch that can only be empty, because of this process's token."""
-        if (access := self._copy.access) is not None and not access.visible(full_prefix):
-            text = f"{access.reads_nothing(full_prefix)}, so listings and watches show none: give it that right"
+        if (access := self._copy.access) is not None and (text := access.listing_warning(full_prefix)):
             self.warned.once(("unreadable", full_prefix), text)
 
     def lists(self, full_prefix: str) -> bool:

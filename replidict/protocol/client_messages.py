@@ -51,8 +51,11 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
     id: Number
 
 
-class DoneAnswer(_Answer, frozen=True, tag=1):
+class DoneAnswer(_Answer, frozen=True, omit_defaults=True, tag=1):
     """The request succeeded and has no result."""
+
+    warning: str = ""
+    """Why a listing could only be empty. Release 0.5.0 ignores this."""
 
 
 class FailedAnswer(_Answer, frozen=True, tag=2):
@@ -129,13 +132,15 @@ class EncodedEvent(msgspec.Struct, frozen=True, array_like=True):
     previous: bytes | None
 
 
-class EventsAnswer(_Answer, frozen=True, tag=11):
+class EventsAnswer(_Answer, frozen=True, omit_defaults=True, tag=11):
     """Changes that belong to one revision. `last` means that no more changes of this revision follow. If `events` is
     empty, the answer only says that the node has reached the revision."""
 
     revision: Number
     last: bool
     events: list[EncodedEvent]
+    warning: str = ""
+    """In the first answer to a watch: as in `DoneAnswer`."""
 
 
 class SumAnswer(_Answer, frozen=True, tag=12):

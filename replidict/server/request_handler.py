@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from itertools import chain
@@ -85,12 +85,18 @@ Plain = Callable[[bytes, bytes | None], bytes | None]
 
 
 def changes_for(
-    request: WatchRequest, node: DictCopy, waits: Callable[[], bool], plain: Plain, only: tuple[str, ...] | None
+    request: WatchRequest,
+    node: DictCopy,
+    waits: Callable[[], bool],
+    plain: Plain,
+    only: Callable[[Hashable], bool] | None,
+    warning: str,
 ) -> Generator[EventsAnswer]:
     """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
 
     `plain` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
-    revision, so that it can resume from that revision on another node. `only` is as in `Interest`.
+    revision, so that it can resume from that revision on another node. `only` is as in `Interest`. The `warning`
+    goes into the first answer.
     """
     history, woken = node.history, SimpleQueue[None]()
     key = None if request.key is None else frozenset((canonical_key(request.key),))
@@ -108,7 +114,7 @@ def changes_for(
     if after > node.machine.revision:  # this node may just be lagging behind
         confirming = confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
     try:
-        yield EventsAnswer(request.id, told, True, [])
+        yield EventsAnswer(request.id, told, True, [], warning)
         check_at = clock() + CHECK_INTERVAL
         while node.failure is None and waits():
             if reached:
@@ -213,6 +219,9 @@ class _Call(NamedTuple):
         if self.token is None or self.token.access.may_read(prefix):
             return None
         return self.token.access.visible(prefix)
+
+    def warning(self, prefix: str) -> str:
+        return "" if self.token is None else self.token.access.listing_warning(prefix)
 
 
 class _Verbatim:
@@ -418,7 +427,9 @@ class RequestHandler:
             yield result or msg.DoneAnswer(request.id)
             return
         yield from result
-        if not isinstance(request, WatchRequest):  # a watch is never done
+        if isinstance(request, msg.Listing | msg.ExportRequest):
+            yield msg.DoneAnswer(request.id, call.warning(request.prefix))
+        elif not isinstance(request, WatchRequest):  # a watch is never done
             yield msg.DoneAnswer(request.id)
 
     # -- the dict -----------------------------------------------------------------------------------------------------
@@ -487,7 +498,12 @@ class RequestHandler:
 
     def _watch(self, request: WatchRequest, call: _Call) -> Iterator[Answer]:
         waits = partial(self._clients.waits, call.client, request.id)
-        return changes_for(request, self._node, waits, self._plain, call.only(request.prefix or ""))
+        only = None if call.token is None else partial(self._may_read_now, call.token.id)
+        return changes_for(request, self._node, waits, self._plain, only, call.warning(request.prefix or ""))
+
+    def _may_read_now(self, token_id: str, key: Hashable) -> bool:
+        """A token may get more rights during a watch."""
+        return (access := self._access_of(token_id)) is not None and access.may_read(key)
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
         key, by, default = decode_key(request.key), *map(decode_untrusted, (request.by, request.default))

@@ -213,10 +213,15 @@ class Clients:
             self._end_requests(number)
 
     def _ended(self, client: ClientState) -> FailedAnswer | None:
-        """Return the error for a client whose token has ended or lost a right, or None."""
-        token = client.token
-        error = None if token is None else token.access.refusal(self.access_of(token.id))
-        return None if error is None else FailedAnswer(0, *pack(error))
+        """Return the error for a client whose token has ended or lost a right. Otherwise, give it any new rights."""
+        if (token := client.token) is None:
+            return None
+        current = self.access_of(token.id)
+        if (error := token.access.refusal(current)) is not None:
+            return FailedAnswer(0, *pack(error))
+        if current is not None:
+            client.token = TokenInUse(token.id, current)
+        return None
 
     def _end_requests(self, number: int) -> None:
         client = self._clients.get(number)

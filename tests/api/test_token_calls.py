@@ -296,6 +296,7 @@ def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
         lambda sub: sub.snapshot(),
         lambda sub: sub.transact(lambda t: t.scan()),
         lambda sub: sub.transact(len),
+        lambda sub: sub.read(sub.queues) if hasattr(sub, "sync") else sub.queues(),
         lambda sub: inside(sub.watch()),
     ]
 

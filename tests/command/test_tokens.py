@@ -14,7 +14,10 @@ import click
 import psutil
 import pytest
 
+from replidict import AccessDenied
 from replidict.command.main import main
+from replidict.command.options import connector
+from replidict.protocol.client_messages import WatchRequest
 from replidict.token_keys import parse_token
 from tests.support.clusters import wait_until
 from tests.support.command import out, run
@@ -212,3 +215,27 @@ def test_running_commands_end_with_their_token(both, tmp_path):
         finally:
             watch.kill()
             lock.kill()
+
+
+@pytest.mark.parametrize("line", ["keys", "keys --values", "export"])
+def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
+    """One that is empty, or partly readable, gets no warning."""
+    node, token = both
+    for prefix, count in {"other/": 1, "app/empty/": 0, "": 0}.items():
+        done = run(node, *line.split(), prefix, REPLIDICT_TOKEN=token)
+        assert (done.exit_code, done.stderr.count("Warning: the token 'app' may not read any keys")) == (0, count)
+
+
+def test_a_watch_follows_the_updates_of_its_token(both, capsys):
+    """It warns while it can show nothing, gets an added right, and ends if that is taken away again."""
+    node, token = both
+    with connector(node.status().address, 60, {"tls": None, "secret": None, "insecure": False, "token": token})() as c:
+        parts = c.stream(WatchRequest, None, "other/", None)
+        next(parts)
+        node.update_token("app", read=["flags/", "other/"])
+        revision = node.set("other/key", 1)
+        assert next(part for part in parts if part.revision >= revision).events
+        node.update_token("app", read="flags/")
+        with pytest.raises(AccessDenied, match="has lost some of its rights"):
+            list(parts)
+    assert capsys.readouterr().err.count("may not read any keys that begin with 'other/'") == 1

@@ -266,3 +266,25 @@ def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, pa
         finally:
             proceed.set()
         assert [each.result()[0] == 503 for each in sent] == [False, False, True, False]
+
+
+def test_a_watch_follows_the_updates_of_its_token(both):
+    """An open stream gets an added right."""
+    d, token = both
+    with serving(d, token=OWN) as (port, _), EventSource(port, f"?after={d.revision}", token=token) as watch:
+        d.update_token("app", read=["flags/", "other/"])
+        for _ in range(2):  # the first change makes the stream look at its token
+            d.update({"other/number": 3, "flags/beta": False})
+            events = watch.message()["events"]
+        assert len(events) == 2
+
+
+def test_the_log_has_unreadable_prefixes_but_no_session_ids(d, caplog):
+    """The client gets an empty listing, and a refusal."""
+    headers = bearer(d.create_token("app", read="app/"))
+    with serving(d, token=OWN) as (port, _):
+        for path in ("/kv?prefix=other/", "/kv/sessions/" + "qz" * 16):
+            request(port, "GET", path, headers=headers)
+    wait_until(lambda: "may not read the key" in caplog.text, "the refusal is logged")
+    logged = "".join(each.getMessage() for each in caplog.records if "may not" in each.getMessage())
+    assert "qzqz" not in logged and "may not read any keys that begin with 'other/'" in logged

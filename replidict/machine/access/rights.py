@@ -79,6 +79,12 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         which = f" that begin with {brief(prefix)}" if prefix else ""
         return f"the token {self.name!r} may not read any keys{which}"
 
+    def listing_warning(self, prefix: str) -> str:
+        """Return the warning for a listing or a watch that can only be empty, or else an empty str."""
+        if self.visible(prefix):
+            return ""
+        return f"{self.reads_nothing(prefix)}, so listings and watches show none: give it that right"
+
     def covers(self, other: Access) -> bool:
         """Whether this token may do all that the other may."""
         return all(map(self.may_read, other.read)) and all(prefix.startswith(self.write) for prefix in other.write)
