@@ -11,6 +11,7 @@ from typing import Any, Self
 from typing_extensions import override
 
 from replidict.aio.calls import ended, must_end
+from replidict.aio.handler_tasks import containing_exits, in_handler
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, TimedCall, running_in
 from replidict.errors import brief
@@ -24,7 +25,8 @@ class Worker(BaseWorker):
     Like `replidict.Worker`, but it is used with `async with`, and `stop` must be awaited.
 
     A handler is cancelled when its job reaches the queue's `time_limit`. If it calls `sys.exit`, only the attempt
-    fails. But asyncio ends the event loop if another task does so, including one that the handler has created.
+    fails. In a task that the handler has created, `sys.exit` becomes a `RuntimeError`. For that, the worker sets the
+    loop's task factory. If the loop already has one, it stays, and such an exit ends the loop, as usual in asyncio.
     """
 
     def __init__(
@@ -97,7 +99,8 @@ class Worker(BaseWorker):
         for slot, task in zip(self._slots, tasks, strict=True):
             task.add_done_callback(lambda _, slot=slot: self._leave(slot))  # type: ignore[misc]
         try:
-            await waiter.run(self._until_grace_ends())
+            with containing_exits():
+                await waiter.run(self._until_grace_ends())
         finally:  # this task is cancelled when its event loop shuts down
             self._begin_stop()
             had_jobs = self._abandon()
@@ -138,6 +141,7 @@ class Worker(BaseWorker):
             self._log_failure(slot, job, error)
 
     async def _call(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
+        in_handler.set(self._only_ends_attempt)
         result = self._handler(job)
         if not isawaitable(result):
             raise self._refuse(

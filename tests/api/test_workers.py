@@ -396,6 +396,30 @@ def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
     assert ("standalone_mode" in caplog.text) == (error is SystemExit)
 
 
+def test_an_exit_in_a_task_of_the_handler_only_fails_that_job(d):
+    """That lasts until the loop's last worker has stopped. The program's other tasks may still end it."""
+
+    async def handle(job):
+        asyncio.create_task(asyncio.sleep(0)).cancel()  # this must not warn that it was never awaited
+        await asyncio.gather(asyncio.to_thread(sys.exit, "job"))
+
+    async def main():
+        jobs = d.aio.queue("jobs/", max_attempts=1)
+        first = jobs.worker(handle)
+        async with jobs.worker(handle):
+            await first.stop()
+            await jobs.put(1)
+            await until(lambda: not len(jobs), "the job has failed")
+        assert asyncio.get_running_loop().get_task_factory() is None
+        async with jobs.worker(handle):
+            await jobs.put(2, delay=600)
+            await asyncio.gather(asyncio.to_thread(sys.exit, "program"))
+
+    with pytest.raises(SystemExit, match="program"):
+        asyncio.run(main())
+    assert "SystemExit('job')" in d.queue("jobs/").scan("failed")[0].error
+
+
 def test_an_awaitable_for_one_kind_of_job_only_fails_that_job(d):
     put(d, 1, 2, 3)
     with d.queue("jobs/", max_attempts=1).worker(lambda job: job.value == 2 and send(job)):

@@ -1,0 +1,60 @@
+"""Keeps `sys.exit` in a task that a job's handler has created from ending the event loop.
+
+asyncio passes a task's `SystemExit` to whoever runs the loop, so the worker can't catch it. A handler creates tasks
+without saying so, in `gather` and, before Python 3.12, in `wait_for`. Only a task factory gets to see those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from inspect import iscoroutine
+from typing import Any
+
+from replidict.api.workers import EXIT_HINT
+
+IsContained = Callable[[BaseException], bool]
+
+in_handler: ContextVar[IsContained | None] = ContextVar("replidict.in_handler", default=None)
+"""In a handler and its tasks, the function that says whether an error only ends the attempt."""
+
+
+@contextmanager
+def containing_exits() -> Iterator[None]:
+    """Install the task factory until the loop's last such block ends, unless the program has its own factory."""
+    loop = asyncio.get_running_loop()
+    installed: object = loop.get_task_factory()
+    factory = installed if isinstance(installed, _TaskFactory) else _TaskFactory()
+    if installed is None:
+        loop.set_task_factory(factory)
+    factory.users += 1
+    try:
+        yield
+    finally:
+        factory.users -= 1
+        if not factory.users and loop.get_task_factory() is factory:
+            loop.set_task_factory(None)
+
+
+class _TaskFactory:
+    users = 0
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+        if (is_contained := in_handler.get()) is None or not iscoroutine(coroutine):
+            return asyncio.Task(coroutine, loop=loop, **options)
+        wrapper: Any = _without_exit(coroutine, is_contained)
+        wrapper.__qualname__ = coroutine.__qualname__  # for the task's repr
+        task = asyncio.Task(wrapper, loop=loop, **options)
+        task.add_done_callback(lambda _: coroutine.close())  # the task may be cancelled before it awaits the coroutine
+        return task
+
+
+async def _without_exit(coroutine: Coroutine[Any, Any, Any], is_contained: IsContained) -> Any:
+    try:
+        return await coroutine
+    except SystemExit as error:
+        if not is_contained(error):
+            raise
+        raise RuntimeError(f"a task of the job has raised {error!r}{EXIT_HINT}") from error
