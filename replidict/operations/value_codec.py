@@ -196,13 +196,15 @@ class TypedCodec(ValueCodec):
             return data
         if present is not None and present != data:
             data = self._merge(present, data, key)
+        if self._reads.is_empty:
+            return data
         full_key = key if key is _NO_KEY else self._keyspace.full_key(key)
         with suppress(DecodingError):  # as in `_merge`
             for owner, name, source in self._reads.lost(full_key, value, present, data, self.codec.decode):
                 self._keyspace.warned.once(
                     ("keep_unknown", owner, name),
                     f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source)} "
-                    f"from which it was read, because {self._converter.name} doesn't know that field. "
+                    f"from which it seems to stem, because {self._converter.name} doesn't know that field. "
                     "keep_unknown=True keeps it only if you overwrite the record in place. To move or copy the data, "
                     "use a view with type=Any. To drop the field, write through a view with keep_unknown=False",
                 )

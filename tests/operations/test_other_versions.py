@@ -15,6 +15,7 @@ from pydantic import AliasPath, BaseModel, Field, model_validator
 from typing_extensions import TypedDict
 
 from replidict import DecodingError, EncodingError, TransactionConflict
+from replidict.operations.typed.recent_reads import RecentReads
 from replidict.testing import Cluster
 from tests.support.clusters import emptied
 
@@ -49,6 +50,7 @@ WRITES = {
 
 @pytest.fixture
 def d(dict_of_module):
+    dict_of_module._core.codec._reads = RecentReads()  # a record of this test may equal one that another has read
     return emptied(dict_of_module)
 
 
@@ -283,6 +285,7 @@ MOVES = {
     "another key": lambda view: view.set("new", view["k"]),
     "over another record": lambda view: view.set("other", view["k"]),
     "a copy": lambda view: view.set("new", replace(view["k"], count=2)),
+    "a copy through text": lambda view: view.set("new", Line(view.pop("k").name.encode().decode(), 2)),
     "add": lambda view: view.add("k", view.pop("k")),
     "setdefault": lambda view: view.setdefault("new", view.get("k")),
     "set_if": lambda view: view.set_if("new", view["k"], revision=None),
@@ -302,10 +305,18 @@ def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
     view = d.sub("v/", type=Line, keep_unknown=True)
     read = view["k"]
     d["v/k"] = line("tea", color="green")
-    view.update(k=read, fresh=Line("tea"))
+    view.update(k=read, fresh=Line("jam"))
     view.setdefault("k", read)
     with pytest.warns(UserWarning, match="lacks the field 'color' of the record"):
         MOVES[move](view)
+
+
+def test_a_copy_of_a_record_of_small_numbers_is_warned_of(replidict_dict):
+    """Python shares such values, so their identity says nothing."""
+    replidict_dict["v/k"] = A
+    view = replidict_dict.sub("v/", type=Line, keep_unknown=True)
+    with pytest.warns(UserWarning, match="'color'"):
+        view["new"] = replace(view.pop("k"), count=2)
 
 
 def test_an_object_that_moves_within_its_record_is_warned_of(replidict_dict):

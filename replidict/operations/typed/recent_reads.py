@@ -8,7 +8,9 @@ Rules:
 1. An object that is written stems from one that was read if it is that object, or if it has the same class and shares
    at least half of its marks. Marks are the strings and similar objects that the read has created for its fields.
    `dataclasses.replace` and `model_copy` pass them on.
-2. A value that is written to an absent key stems from the last one that was read from that key.
+2. A value that is written to an absent key stems from the last one that was read from that key. Otherwise, it stems
+   from the last object of its class if it equals that in all marks and in at least half of its scalar fields. This
+   finds copies through JSON or pickle, and those of an object without marks.
 3. Many classes allow no weak references, so the objects are kept alive, and only the most recent ones are remembered.
 """
 
@@ -38,10 +40,15 @@ class RecentReads:
     """The objects that the views of one dict have read without some stored fields. Thread-safe."""
 
     def __init__(self) -> None:
-        # By the id of each object and of each mark, and by the full key in a tuple.
+        # By the id of each object and of each mark, by the class, and by the full key in a tuple.
         self._newer: dict[Hashable, _Read] = {}
         self._older: dict[Hashable, _Read] = {}
         self._size = 0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no read has lacked a field, so that no write can lose one."""
+        return not (self._newer or self._older)
 
     def note(self, key: Hashable, value: Any, stored: Any, size: int) -> None:
         """Note that a value was read from a full key, whose plain data is `stored` and has `size` encoded bytes."""
@@ -60,14 +67,15 @@ class RecentReads:
             marks = {id(each): each for each in _children(data) if id(each) in own and _is_mark(each)}
             # A validator may have moved the data to a field that the class knows.
             if unknown := [(name, field) for name, field in fields if id(field) not in marks]:
-                self._newer.update(dict.fromkeys([(key,), id(owner), *marks], _Read(key, owner, marks, unknown)))
+                clues = [(key,), type(owner), id(owner), *marks]
+                self._newer.update(dict.fromkeys(clues, _Read(key, owner, marks, unknown)))
 
     def lost(
         self, key: Hashable, value: Any, present: bytes | None, data: bytes, decode: Callable[[bytes], Any]
     ) -> Iterator[tuple[type, Any, Hashable]]:
         """Yield the class, the name and the original key of each field that is lost if a value is stored as `data`
         under a full key, in place of `present`."""
-        if not (self._newer or self._older) or not (reads := self._origins(key, value, present is None)):
+        if not (reads := self._origins(key, value, present is None)):
             return
         after = _count_fields(decode(data))
         before = _count_fields(decode(present)) if present is not None else None
@@ -79,7 +87,7 @@ class RecentReads:
                 if after[pair] < needed[pair] and not is_outdated:
                     yield type(read.owner), name, read.key
 
-    def _find(self, clue: Hashable) -> _Read | None:
+    def _find(self, clue: Any) -> _Read | None:
         return self._newer.get(clue) or self._older.get(clue)
 
     def _origins(self, key: Hashable, value: Any, is_absent: bool) -> list[_Read]:
@@ -91,9 +99,18 @@ class RecentReads:
                 is_copy = type(part) is type(read.owner) and 2 * len(own & read.marks.keys()) >= len(read.marks) > 0
                 if part is read.owner or is_copy:
                     found[id(read)] = read
-        if not found and is_absent and (last := self._find((key,))) is not None:
+        if found or not is_absent:
+            return list(found.values())
+        if (last := self._find((key,))) is not None:
             return [last]
-        return list(found.values())
+        return [last for part in _walk(value) if (last := self._find(type(part))) and _resembles(part, last)][:1]
+
+
+def _resembles(value: Any, read: _Read) -> bool:
+    """Whether an object has the values of one that was read (rule 2). `repr` is safe where `==` is not, as for NaN."""
+    pairs = [pair for pair in zip(_children(read.owner), _children(value), strict=False) if type(pair[0]) in SCALARS]
+    changed = [old for old, new in pairs if type(old) is not type(new) or repr(old) != repr(new)]
+    return bool(pairs) and 2 * len(changed) <= len(pairs) and read.marks.keys().isdisjoint(map(id, changed))
 
 
 def _is_flat_and_complete(value: Any, stored: Any) -> bool:
