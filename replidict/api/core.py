@@ -30,7 +30,7 @@ from replidict.operations.operations import Operations
 from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
 from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.schedules.listing import TypedListing
+from replidict.schedules.listing import TypedListing, is_hidden
 from replidict.status import LockInfo, Member, Status
 from replidict.storage.backup import Backup
 
@@ -126,7 +126,7 @@ class DictCore(Generic[K, V]):
             Keyspace(self.copy, options),
             ValueCodec(labelled(codec, self.copy.is_fully_labelled), options),
         )
-        self.operations = Operations[K, V](self.copy, self.keyspace, self.codec)
+        self.operations = Operations[K, V](self.copy, self.keyspace, self.codec, partial(is_hidden, self.codec))
         self.listing = self.keyspace if self.codec.converter is None else TypedListing(self.keyspace, self.codec)
         """Lists and counts the keys that the program sees."""
         self.parent: DictCore[Any, Any] | None = None

@@ -141,6 +141,13 @@ def count_keys(machine: StateMachine, prefix: str) -> int:
     return _at_rest(machine, prefix, lambda index, _: index.count(prefix))[1]
 
 
+def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
+    """Return the str keys that begin with `prefix` and contain a rare `text`, in no particular order."""
+    return [
+        key for key in _at_rest(machine, prefix, lambda index, _: index.containing(text))[1] if key.startswith(prefix)
+    ]
+
+
 def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
     """Call `read` with the key index and a function that looks up an item. `read` returns None if it can't use the
     index now. If the dict changes during all `TRIES` attempts or no index is available, fall back to a temporary index

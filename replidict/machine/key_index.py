@@ -52,6 +52,7 @@ class KeyIndex:
         self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
         self._texts: SortedList[str] = SortedList()
         self._others: SortedList[bytes] = SortedList()
+        self._containing: dict[str, set[str]] = {}
         self.filled = False
 
     def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
@@ -110,6 +111,17 @@ class KeyIndex:
 
         return self._read(read)
 
+    def containing(self, text: str) -> list[str] | None:
+        """Return the str keys that contain a rare `text`, or None if another reader does not finish in time. Only the
+        first call for a text reads all keys."""
+
+        def read() -> list[str]:
+            if text not in self._containing:
+                self._containing[text] = {key for key in self._texts if text in key}
+            return list(self._containing[text])
+
+        return self._read(read)
+
     def others(self, after: bytes | None, limit: int | None) -> list[bytes] | None:
         """Return up to `limit` keys that are not str, in their encoded form, starting after the key `after`. Returns
         None if another reader does not finish in time."""
@@ -135,6 +147,12 @@ class KeyIndex:
             keys.discard(sorted_as)
         elif sorted_as not in keys:
             keys.add(sorted_as)
+        if self._containing and type(key) is str:
+            for text, found in self._containing.items():
+                if not present:
+                    found.discard(key)
+                elif text in key:
+                    found.add(key)
 
 
 def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:

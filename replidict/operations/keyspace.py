@@ -18,6 +18,7 @@ from replidict.copy.effects import Answer
 from replidict.copy.key_ranges import (
     count_keys,
     find_together,
+    keys_containing,
     keys_in_order,
     pairs_in_order,
     with_deadline,
@@ -216,16 +217,21 @@ class Keyspace:
             return last_item(self.machine, self.prefix)
         return next(iter((yield from before_write(waiter, Last(pack_text(self.prefix)), seconds)).rows), None)
 
+    def finding_all(self, waiter: Waiter, seconds: float) -> Steps[Mapping[Hashable, Item]]:
+        """Find all items in insertion order, for a write. Their values may be empty."""
+        if self._copy.copies(self.prefix):
+            return self.map.copy()
+        return self.items_in((yield from before_write(waiter, self.query_for_all(values=False), seconds)))
+
     def count(self) -> int:
         """Return the number of keys."""
         if self.lists(self.prefix):
             return self.map.count()
         return self.ask(Find([]) if self._copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
 
-    def queue_prefixes(self) -> list[str]:
-        """Return the prefixes of the queues in this keyspace. A partial copy knows of none."""
-        queues = list(self.machine.coordination.queues.indexes)
-        return [each.removeprefix(self.prefix) for each in queues if each.startswith(self.prefix)]
+    def copied_keys_containing(self, text: str) -> list[str]:
+        """Return the copied keys whose full key contains a rare text."""
+        return [key.removeprefix(self.prefix) for key in keys_containing(self.machine, self.prefix, text)]
 
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""

@@ -256,7 +256,15 @@ class Operations(Generic[K, V]):
     """The operations of one dict or sub-dict. Their names and arguments are those of the dict's methods.
     `seconds` is the timeout."""
 
-    def __init__(self, copy: DictCopy, keyspace: Keyspace, values: ValueCodec) -> None:
+    def __init__(
+        self,
+        copy: DictCopy,
+        keyspace: Keyspace,
+        values: ValueCodec,
+        is_hidden: Callable[[object, bytes], bool] = lambda key, data: False,
+    ) -> None:
+        """`is_hidden` says whether the view leaves a key with this encoded value out of its listings."""
+        self._is_hidden = is_hidden
         self._copy, self._keyspace, self._values, self._options = copy, keyspace, values, keyspace.options
 
     def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
@@ -444,6 +452,8 @@ class Operations(Generic[K, V]):
 
         def look() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
             item = yield from keyspace.finding_last(waiter, seconds)
+            if item is not None and self._is_hidden(keyspace.decode(item.key), item.value):
+                item = yield from self._find_last_shown(waiter, seconds)
             if item is None:
                 raise KeyError("popitem(): dictionary is empty")
             key = keyspace.decode(item.key)
@@ -458,6 +468,14 @@ class Operations(Generic[K, V]):
             return pair
         key = decode_key(taken[0])
         return key, self._values.decode(key, taken[1])
+
+    def _find_last_shown(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
+        items = yield from self._keyspace.finding_all(waiter, seconds)
+        for key in reversed(list(items)):
+            item = yield from self._find(waiter, items[key].key, seconds)
+            if item is not None and not self._is_hidden(key, item.value):
+                return item
+        return None
 
     def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
         """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""

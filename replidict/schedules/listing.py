@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, TypeVar
 
+from replidict.copy.queries import CountJobs, pack_text
 from replidict.machine.outcomes import Item
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.value_codec import ValueCodec
@@ -12,21 +13,30 @@ from replidict.schedules.records import FOLDER, decode_record, records_of
 
 Row = TypeVar("Row", bound=tuple[Any, ...])
 
+KEYS_PER_QUERY = 100
+"""Listing this many keys through the node is assumed to take as long as one more query."""
+
 
 def is_hidden(codec: ValueCodec, key: object, data: bytes | None) -> bool:
     """Whether a view leaves out this key. The value must be a record, because a program's key may look the same."""
-    return codec.converter is not None and _may_be_record(key) and decode_record(data or b"", codec.codec) is not None
+    if codec.converter is None or type(key) is not str or FOLDER not in key:
+        return False
+    return decode_record(data or b"", codec.codec) is not None
 
 
-def _may_be_record(key: object) -> bool:
-    return type(key) is str and FOLDER in key
+def _like_records(items: Mapping[Any, Any]) -> list[str]:
+    return [key for key in items if type(key) is str and FOLDER in key]
+
+
+def _without(items: Mapping[Any, Any], hidden: set[str]) -> Mapping[Any, Any]:
+    return {key: item for key, item in items.items() if key not in hidden} if hidden else items
 
 
 def without_records(codec: ValueCodec, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
     """Return the items that a view lists."""
     if codec.converter is None:
         return items
-    return {key: item for key, item in items.items() if not is_hidden(codec, key, item.value)}
+    return _without(items, {key for key in _like_records(items) if is_hidden(codec, key, items[key].value)})
 
 
 def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Row]], limit: int | None) -> list[Row]:
@@ -37,7 +47,7 @@ def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Ro
     asked = limit
     while True:
         rows = read(asked)
-        shown = [row for row in rows if not is_hidden(codec, row[0], row[1].value)]
+        shown = [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
         if asked is None or limit is None or len(rows) < asked or len(shown) >= limit:
             return shown[:limit]
         asked = limit + 2 * (len(rows) - len(shown))
@@ -53,17 +63,20 @@ class TypedListing:
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items, as `Keyspace.items` does."""
         items = self._keyspace.items(values=values)
-        found = {
-            key: item if item.value else self._keyspace.find(key) for key, item in items.items() if _may_be_record(key)
-        }
+        found = {key: items[key] if items[key].value else self._keyspace.find(key) for key in _like_records(items)}
         hidden = {key for key, item in found.items() if item is None or is_hidden(self._codec, key, item.value)}
-        return {key: item for key, item in items.items() if key not in hidden} if hidden else items
+        return _without(items, hidden)
 
     def count(self) -> int:
-        """Return the number of keys. A partial copy doesn't know the queues, and so counts their records too."""
+        """Return the number of keys."""
         keyspace = self._keyspace
-        count = keyspace.count()
-        for queue in keyspace.queue_prefixes():
-            records = keyspace.pairs(records_of(queue), None, None)[1]
-            count -= sum(is_hidden(self._codec, key, item.value) for key, item in records)
-        return max(count, 0)
+        if not (count := keyspace.count()):
+            return 0
+        if keyspace.lists(keyspace.prefix):
+            found = [(key, item) for key in keyspace.copied_keys_containing(FOLDER) if (item := keyspace.find(key))]
+        else:
+            queues = keyspace.ask(CountJobs(pack_text(keyspace.prefix), nested=True)).job_counts
+            if count < KEYS_PER_QUERY * (len(queues) - 1):
+                return len(self.items(values=False))
+            found = [pair for queue in queues for pair in keyspace.pairs(records_of(queue), None, None)[1]]
+        return max(count - sum(is_hidden(self._codec, key, item.value) for key, item in found), 0)

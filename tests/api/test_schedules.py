@@ -17,7 +17,6 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.schedules import loop
 from replidict.testing import Cluster, fail_next, simulate
 from tests.support.clusters import QUICK, cluster, wait_until
-from tests.support.internals import copy_of
 from tests.support.schedules import MINUTE, START, jobs_in, minute_of
 from tests.support.wire import SECRET
 
@@ -145,7 +144,20 @@ def test_a_typed_view_leaves_out_the_records(any_dict):
         for each in (view, t):
             assert dict(each) == dict(each.items()) == dict(each.scan("", limit=1)) == own
     assert view.snapshot() == asyncio.run(view.aio.snapshot()) == own and len(view.scan("", versioned=True)) == 1
-    assert len(view) == (1 if copy_of(any_dict).prefixes is None else 2)
+    assert len(view) == 1
+
+
+def test_a_typed_view_is_drained_around_the_records(any_dict):
+    """The records were inserted last, and stay."""
+    view = any_dict.sub("app/", type=Mail)
+    view.update(b=Mail("first"), a=Mail("second"))
+    assert len(view) == 2
+    tick(view, Mail("all")).close()
+    tick(view.sub("more/"), Mail("all")).close()
+    assert [view.popitem()[0], view.popitem()[0]] == ["a", "b"]
+    assert not view and not view.transact(len) and len(any_dict) == 2
+    with pytest.raises(KeyError):
+        view.popitem()
 
 
 def test_a_typed_queue_in_a_sub_dict(d, clock):
