@@ -96,6 +96,8 @@ class DictFull(NotCommitted):
 
     Reading, deleting, locking and finishing jobs still work, and so does any write that doesn't make the dict larger.
     Delete keys, or give the members more memory or a higher limit, then write again.
+
+    A node whose process is nearly out of memory also raises this, for any write of its callers that stores a value.
     """
 
 

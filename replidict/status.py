@@ -218,6 +218,10 @@ class Status:
     """In a connected program: whether its `secret` is not the first one of its node, or is now refused.
     Restart such a program with the cluster's current secret."""
 
+    queued_writes: int = 0
+    """How many writes of this process wait to be sent. A node adds those that its attached and connected programs have
+    last reported. If it stays high although there is a leader, the cluster is overloaded."""
+
 
 @dataclass(frozen=True)
 class TokenInfo:

@@ -6,12 +6,11 @@ import threading
 from typing import Any, Self
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.copy.calls import rounded
+from replidict.copy.calls import local_cause, rounded
 from replidict.copy.leases import HeldLease
 from replidict.copy.proposals import result_of
 from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.errors import NotCommitted, raise_copy, waits_for_itself
-from replidict.runtime.pauses import blame_pause
 from replidict.runtime.threads import in_node_thread
 
 
@@ -125,8 +124,8 @@ def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease
     held, write = copy.leases.ask(ttl, answer.finish)
     try:
         if not (yield from answer.wait(seconds)):
-            if pause := blame_pause(seconds, "timeout="):
-                raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {pause}")
+            if cause := local_cause(copy, seconds):
+                raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {cause}")
             raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s. Check {copy.needed}")
         result_of(write)
     except BaseException:

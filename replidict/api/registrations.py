@@ -56,6 +56,7 @@ class _Update(Pending):
     """A caller that waits until its value, or a later one, is stored."""
 
     error: ReplidictError | None = None
+    abandoned = False
 
 
 class _Keeper:
@@ -72,6 +73,7 @@ class _Keeper:
         self._writing = self._is_taken_over = False
         self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
         self._updates: list[_Update] = []
+        self._served = 0  # how many of the updates the last write was made for
         self._unpin: Callable[[], object] | None = None
         self.closed = False
 
@@ -90,7 +92,8 @@ class _Keeper:
             if self._unpin is None:
                 self._unpin = self._copy.pin(self._keyspace.encode(self._key))
             self._latest = put
-            self._updates.append(update)
+            first = self._served if self._writing else 0
+            self._updates[first:] = [*(each for each in self._updates[first:] if not each.abandoned), update]
             self._advance()
 
         def called() -> None:
@@ -182,7 +185,7 @@ class _Keeper:
             self.close(self._advance_soon)
 
     def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
-        served = len(self._updates)
+        self._served = served = len(self._updates)
 
         def answered() -> None:
             self._writing = False
@@ -277,7 +280,10 @@ class BaseRegistration(Unpicklable, Generic[V]):
             raise waits_for_itself(NotCommitted, "this value was not registered")
         update = _Update(waiter)
         self._keeper.store(self._operations.put(self._key, value, PLAIN, present), update)
-        is_answered = yield from update.wait(self._timeout)
+        try:
+            is_answered = yield from update.wait(self._timeout)
+        finally:
+            update.abandoned = True
         if update.error is not None:
             raise_copy(update.error)
         return is_answered

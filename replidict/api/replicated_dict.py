@@ -794,6 +794,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         callbacks run one at a time in a thread of their own, so a slow callback delays the others and `close`.
         In a view with `keep_unknown=True`, each write depends on the one before, so this method waits for the write.
 
+        If about 16,000 submitted writes, or 32 MiB, are unconfirmed, the call queues its write and then waits for room,
+        up to the dict's timeout. It never waits in a future's callback or in a running event loop.
+
         Args:
             key: The key, as for `set`.
             value: The value, as for `set`.

@@ -237,6 +237,15 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """Leave out the changes whose full keys are not wanted. Snapshots are not affected."""
         self.cursor.interest = replace(self._interest, only=wanted)
 
+    @override
+    def close(self) -> None:
+        """Also withdraw the request for a snapshot."""
+        super().close()
+        if (looking := self._looking) is not None:
+            self._copy.forget_call(looking)
+        if (fetching := self._fetching) is not None:
+            fetching.abandoned = True
+
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None
         changes: Sequence[KeyChange] = ()

@@ -82,6 +82,7 @@ def status(client: Client, as_json: bool) -> None:
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
         ("log", f"{found.log_entries} entries, {size(found.log_bytes)}"),
         ("waits", f"{found.disk_wait * 1e3:.1f} ms for its disk, {found.gil_wait * 1e3:.1f} ms for the GIL"),
+        *([("backlog", f"{found.queued_writes:,} writes wait to be sent")] if found.queued_writes else []),
         *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("archive", _lag(found.archive_lag))] if found.archive_lag is not None else []),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, get_args, get_type_hints
 
 from prometheus_client import registry
@@ -35,6 +35,7 @@ GAUGES = {
     "digest_index": "Last log entry for which this node's digest was computed",
     "differing": "Members whose state is known to differ from this node's",
     "failure_tolerance": "How many more voters can be lost right now without stopping writes",
+    "queued_writes": "Writes that wait to be sent",
 }
 COUNTERS = {
     "scrub_passes": "How often this node read its whole file in the background",
@@ -46,11 +47,26 @@ COUNTERS = {
 QUEUES_TIMEOUT = 1.0
 """How long a process without a full copy waits for the counts of the queues, in seconds."""
 
+MAX_QUEUES, OTHER_QUEUES = 200, "(other)"
+"""How many queues have a label of their own, and the label of the sum of all others."""
+
 _CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
+
+
+def _limited(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
+    """Return the queues with the most jobs, and one entry for all others."""
+    if len(queues) <= MAX_QUEUES:
+        return queues
+    largest = sorted(queues, key=lambda prefix: sum(queues[prefix]), reverse=True)[:MAX_QUEUES]
+    shown = {prefix: queues[prefix] for prefix in sorted(largest) if prefix != OTHER_QUEUES}
+    others = [counts for prefix, counts in queues.items() if prefix not in shown]
+    return shown | {OTHER_QUEUES: JobCounts(*map(sum, zip(*others, strict=True)))}
 
 
 class Collector(registry.Collector):
     """Exports `ReplicatedDict.status()` and the counts of all queues as metrics. Each scrape reads them anew.
+
+    The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`.
 
     With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
     counts that the previous scrape has asked for.
@@ -90,6 +106,9 @@ class Collector(registry.Collector):
 
     @override
     def collect(self) -> Iterable[Metric]:
+        return self._collect(lambda prefix: True)
+
+    def _collect(self, sees_queue: Callable[[str], bool]) -> Iterable[Metric]:
         status = self._dict.status()
         for name, meaning in GAUGES.items():
             yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
@@ -123,7 +142,8 @@ class Collector(registry.Collector):
             yield voters
         jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
         self._update_queues()
-        for prefix, counts in self._queues.items():
+        seen = {prefix: counts for prefix, counts in self._queues.items() if sees_queue(prefix)}
+        for prefix, counts in _limited(seen).items():
             for state, count in counts._asdict().items():
                 jobs.add_metric([prefix, state], count)
         yield jobs

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.proposals import Write
+from replidict.copy.proposals import OVERLOADED, Write
 from replidict.copy.reads import Read
 from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy
 from replidict.machine import commands as cmd
@@ -54,18 +54,22 @@ def is_recent(copy: DictCopy, max_staleness: float) -> bool:
     return copy.consensus.clock() - copy.consensus.read_index.fresh_as_of <= max_staleness
 
 
+def local_cause(copy: DictCopy, seconds: float) -> str | None:
+    """Explain a timeout by a pause of this process or by its backlog of writes. Returns None if it has had neither."""
+    return blame_pause(seconds, "timeout=") or (OVERLOADED if copy.proposals.is_overloaded else None)
+
+
 def why_unanswered(copy: DictCopy, seconds: float) -> str:
     """Explain why a request has had no answer within `seconds`, and what to do about it."""
-    pause = blame_pause(seconds, "timeout=")
-    return pause or f"no majority of the cluster could be reached in time. Check {copy.needed}"
+    return local_cause(copy, seconds) or f"no majority of the cluster could be reached in time. Check {copy.needed}"
 
 
 def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
     """Return the error for a read that was not confirmed by a majority in time."""
     if not seconds:  # for instance, because `transact` has spent its whole timeout on retries
         return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
-    if pause := blame_pause(seconds, "timeout="):
-        return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {pause}")
+    if cause := local_cause(copy, seconds):
+        return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {cause}")
     return ReadTimeout(
         f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
         f"{copy.needed}. Until then, only plain reads of this node's own copy work"
@@ -82,7 +86,7 @@ def still_expiring(seconds: float) -> ReadTimeout:
 
 def not_answered(copy: DictCopy, seconds: float) -> ReadTimeout:
     """Return the error for a plain read of keys that are not copied, if no node has answered in time."""
-    why = blame_pause(seconds, "timeout=") or f"check {copy.needed}"
+    why = local_cause(copy, seconds) or f"check {copy.needed}"
     return ReadTimeout(
         f"this process doesn't copy what was to be read, and no node answered within {rounded(seconds)} s: {why}. Only "
         "the prefixes in copy= can be read without a node"
@@ -119,18 +123,23 @@ def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError
     if copy.proposals.give_up(submitted):
         if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:
             return NotCommitted(copy.feature_level.why_not(submitted.level))
-        if pause := blame_pause(seconds, "timeout="):
+        if cause := local_cause(copy, seconds):
             return NotCommitted(
-                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {pause}"
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {cause}"
+            )
+        if copy.consensus.state.leader is not None and copy.proposals.awaits_batch:
+            return NotCommitted(
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
+                f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
             )
         log = "" if copy.status().waiting_for else ", and see in the log of this node whether others refuse it"
         return NotCommitted(
             f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
             f"applied and never will be. Check {copy.needed}{log}"
         )
-    if pause := blame_pause(seconds, "timeout="):
+    if cause := local_cause(copy, seconds):
         return OutcomeUnknown(
-            f"this write was sent, but not confirmed within {rounded(seconds)} s: {pause}. The write may or may not be "
+            f"this write was sent, but not confirmed within {rounded(seconds)} s: {cause}. The write may or may not be "
             "applied. To find out, read from the same dict with linearizable=True, before you close it"
         )
     link = "" if copy.status().unreachable_leader is None else f". First check {copy.needed}"

@@ -6,8 +6,8 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from threading import get_ident
@@ -162,6 +162,20 @@ class DictCopy(ABC):
         self._wake()
         return call
 
+    def forget_call(self, call: Call[Any]) -> None:
+        """Drop a call that may still be waiting until the copy may be read, because its caller has given up."""
+        with suppress(ValueError):
+            self._held_calls.remove(call)
+
+    @contextmanager
+    def awaiting_copy(self, done: Callable[[], object] | None = None) -> Iterator[Call[None]]:
+        """Yield a call that ends when the copy may be read, and forget it at the end of the block."""
+        call = self.call(do_nothing, done, reads=True)
+        try:
+            yield call
+        finally:
+            self.forget_call(call)
+
     def call_and_wait(self, function: Callable[[], Returned]) -> Returned:
         """Run a function as `call` does, wait for it, and return its result. Raises `ReplidictError` if the calling
         thread is a node's thread, or `StorageError` if the node's thread is stuck."""
@@ -197,9 +211,9 @@ class DictCopy(ABC):
             seconds = self.timeout if seconds is None else seconds
             done = WaitLock()
             done.acquire()
-            self.call(lambda: None, done.release, reads=True)
-            if not self.wait(done, True, seconds):
-                raise self.copy_timeout(seconds)
+            with self.awaiting_copy(done.release):
+                if not self.wait(done, True, seconds):
+                    raise self.copy_timeout(seconds)
         if self.failure is not None:
             raise_copy(self.failure)
 
@@ -239,7 +253,9 @@ class DictCopy(ABC):
         return "that a majority of the peers is running and reachable"
 
     def _with_faults(self, status: Status) -> Status:
-        """Add to a status that the node is read-only or stuck."""
+        """Add to a status that writes are queued, or that the node is read-only or stuck."""
+        if (queued := self.proposals.queued) != status.queued_writes:
+            status = replace(status, queued_writes=queued)
         if self.read_only is not None:
             status = replace(status, read_only=str(self.read_only))
         if (stuck := self.stuck) is not None:

@@ -6,13 +6,19 @@ Rules:
    thread that waits for a future.
 2. Every future is resolved, even if the node stops or no answer arrives. All futures have the same timeout, so they
    expire in the order in which they were submitted.
+3. If the unanswered writes exceed `BACKLOG_BYTES`, `submit` queues its write and then waits for earlier ones. Other
+   callers need no such limit, because each waits for its own write. The package's own threads and event loops never
+   wait here: the earlier writes, or the rest of the program, may depend on them.
 """
 
 from __future__ import annotations
 
+import sys
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import Any
 
@@ -25,7 +31,7 @@ from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise
 from replidict.machine import commands as cmd
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
-from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread
+from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread
 
 logger = Logger(__name__)
 
@@ -33,6 +39,13 @@ logger = Logger(__name__)
 CALLBACKS_WITHIN = 10.0
 """How long `join` waits for callbacks to finish, in seconds. There must be a limit, because a callback may itself be
 waiting for something that the caller of `close` holds, such as a lock."""
+
+BACKLOG_BYTES, FUTURE_BYTES = 32 * 1024 * 1024, 2048
+"""How much memory unanswered writes may take, and how much each takes besides its key and value. So there are at most
+16,384 of them."""
+
+CHECK_BYTES = BACKLOG_BYTES // 16
+"""`submit` waits until there is this much room, so that it needn't check, or sleep, for each write."""
 
 
 class _WriteFuture(Future[Any]):
@@ -42,6 +55,9 @@ class _WriteFuture(Future[Any]):
     callbacks, so a signal handler or a callback can call it.
     """
 
+    offset: int
+    """The total size of all writes that were submitted up to this one."""
+
     def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
         super().__init__()
         self._futures, self._asked = futures, False
@@ -50,7 +66,7 @@ class _WriteFuture(Future[Any]):
         self._seconds, self._process = seconds, process_id()
         self._dict = d  # keeps the dict open until the write is done
         self._answered = Latch()
-        self.write: Write | None = Write(operation, size, self._on_answer)
+        self.write: Write | None = Write(operation, size, self._on_answer, None, seconds)
         self._outcomes: dict[str, object] = {}
         self.told = False  # set right before the callbacks run
 
@@ -94,6 +110,11 @@ class _WriteFuture(Future[Any]):
             if not self._answered.wait(left if timeout is None else min(left, timeout)) and clock() < self.deadline:
                 raise TimeoutError
         return self.settle()
+
+    def await_answer(self) -> None:
+        """Wait until the write is answered or has timed out, without retrieving its result."""
+        if not self._answered.wait(self.deadline - clock()):
+            self.settle()
 
     def settle(self) -> object:
         """Return the write's result or error. If there is no answer yet, the first call gives up on the write, and
@@ -143,6 +164,8 @@ class Futures:
         self._log_throttle = LogThrottle(copy.consensus.address)
         self._idle = False  # whether the thread is waiting without a timeout
         self._over = False
+        self._offset = 0  # threads may overwrite each other's additions, which only makes the limit less exact
+        self._room_until = BACKLOG_BYTES  # the offset up to which there is known to be room
         self._thread = OwnThread(self._run, thread_name)
 
     def submit(self, operation: cmd.Operation, size: int, seconds: float, d: object) -> Future[Any]:
@@ -161,13 +184,28 @@ class Futures:
         except RuntimeError as error:
             raise NotCommitted(f"this write was not sent: no thread can be started for futures: {error}") from error
         future = _WriteFuture(self, operation, size, seconds, d)
+        future.offset = self._offset = offset = self._offset + size + FUTURE_BYTES
         assert future.write is not None
         self.copy.proposals.submit(future.write)
         self._under_way.append(future)
         # Check `_idle` only after adding the future, because `_next_timeout` sets it before it looks for futures.
         if self._idle:
             self.answered.put(None)  # wake the thread: there is a deadline now
+        if offset > self._room_until:
+            self._await_room(offset)
         return future
+
+    def _await_room(self, offset: int) -> None:
+        """Wait until enough of the writes before this offset are answered or have timed out (rule 3)."""
+        running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+        if in_node_thread() or in_own_thread() or (running_loop is not None and running_loop() is not None):
+            return
+        earlier = self._under_way.copy()
+        if excess := bisect_right(earlier, offset + CHECK_BYTES - BACKLOG_BYTES, key=attrgetter("offset")):
+            last = earlier[excess - 1]
+            del earlier  # so that the others are freed as soon as they are resolved
+            last.await_answer()
+        self._room_until = max(self._room_until, offset + CHECK_BYTES)
 
     def await_answers(self) -> None:
         """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""

@@ -85,6 +85,10 @@ class HeldLease:
         self.id, self.ttl, self.users = lease, ttl, users
         self.count_from(-inf)
         self.granted = False
+        self.asked: Write | None = None
+        """The write that requests the lease, until it is answered."""
+        self.is_ending = False
+        """Whether `revoke_if_lost` has queued a revocation."""
         self.lost = SetOnce()
         self.why = ""
         """Why the lease was lost, or an empty str. This is set right before `lost`."""
@@ -149,11 +153,11 @@ class HeldLeases:
         If the node has stopped, raises the error that stopped it.
         """
         lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing})
-        sent = self._consensus.clock()
 
         def answered() -> None:
+            lease.asked = None
             if write.error is None and write.result is True:
-                self.acknowledged(lease, sent)
+                self.acknowledged(lease, write.taken_at)
             elif write.error is None and isinstance(write.result, str):
                 lease.refusal = refusal_in(write.result)
                 lease.users.clear()
@@ -165,7 +169,7 @@ class HeldLeases:
                 self.revoke(lease, "it could not be granted")
             done()
 
-        write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
+        lease.asked = write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
         self._held[lease.id] = lease
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases
@@ -197,13 +201,15 @@ class HeldLeases:
 
     def drop_user(self, lease: HeldLease | None, number: int) -> None:
         """Remove a lock from the users of this lease, or of every shared lease if `lease` is None. A lease without
-        users is not renewed, and expires."""
+        users is not renewed, and expires. If its request has not been sent yet, that is dropped."""
         for each in list(self._shared.values()) if lease is None else [lease]:
             each.users.pop(number, None)
+            if (asked := each.asked) is not None and not asked.sent and not each.users:
+                self.revoke(each, "nobody waited for it")
 
     def revoke(self, lease: HeldLease, why: str, done: Callable[[], object] = do_nothing) -> None:
         """End a lease that this process holds or has requested. `done` is called when the lease has ended."""
-        if self._forget(lease, why):
+        if self._forget(lease, why) and not self._proposals.recall(lease.asked):
             self.end([lease.id], done)
         else:
             done()
@@ -214,6 +220,8 @@ class HeldLeases:
             return False
         lease.why = why
         lease.lost.set()
+        if self._shared.get(lease.ttl) is lease:
+            self._shared.pop(lease.ttl, None)
         while True:
             try:
                 _, tell = lease.users.popitem()
@@ -230,8 +238,9 @@ class HeldLeases:
     def revoke_if_lost(self, lease: HeldLease) -> None:
         """Call this before a write that depends on a lease. If this process has lost the lease, the revocation is
         queued ahead of that write, so the cluster refuses the write even if its own count has not run out yet."""
-        if self.expire_if_overdue(lease) or lease.expired:
+        if (self.expire_if_overdue(lease) or lease.expired) and not lease.is_ending:
             self.end([lease.id])  # the thread that has noticed the loss may not have come this far
+            lease.is_ending = True
 
     def expire_if_overdue(self, lease: HeldLease) -> bool:
         """Mark a lease as lost if it has just run out. Returns whether it has."""
@@ -338,7 +347,7 @@ class HeldLeases:
         now = self._consensus.clock()
         if self.changed:
             self.changed = False  # reset it first: later changes set it again
-            in_use = [lease.renewal for lease in list(self._shared.values()) if lease.granted and lease.users]
+            in_use = [lease.renewal for lease in list(self._held.values()) if lease.granted and lease.users]
             self.due = min([self.due, *in_use])
         if now < self.due:
             return

@@ -6,7 +6,8 @@ Rules:
    lock was granted or lost. So nothing needs to poll, and a change to a lock wakes only the callers that have
    requested this lock.
 2. Withdrawing a request removes it from the queue, or releases the lock if it has been granted in the meantime. The
-   withdrawal is retried until it is applied. When a process dies, its requests end with its lease.
+   withdrawal is retried until it is applied. A request that was never sent is just dropped. When a process dies, its
+   requests end with its lease.
 3. A lock is held only as long as its lease. A lost lock stays lost.
 4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`.
 5. `release` first submits the command that releases the lock, and then removes the request from the dict. If Ctrl-C
@@ -264,7 +265,8 @@ class LockRequests:
         """Withdraw a request, whatever its state (rule 2)."""
         if request.number in self._requests:
             request.over = True
-            self._leases.submit_until_applied(request.ending())
+            if not self._proposals.recall(getattr(request, "asked", None)):  # missing if `ask` was interrupted
+                self._leases.submit_until_applied(request.ending())
             self.forget(request)
 
     def take_back(self, request: LockRequest, ending: cmd.Operation, why: str) -> bool:
@@ -403,7 +405,7 @@ class LockRequests:
             request.woken()
             return
         if type(write.operation) is cmd.Acquire:
-            self._leases.acknowledged(request.lease, write.since)
+            self._leases.acknowledged(request.lease, write.taken_at)
         if result is False:
             request.answer = REFUSED
         elif result is None:

@@ -13,14 +13,16 @@ Rules:
 5. If all callers have given up by the time their batch is sent or resent, an empty batch with the same sequence number
    is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be. This
    quickly settles whether the writes take effect.
-6. While the disks are full, a write that stores a value is refused (see `raft.state`). Other writes, such as deletes,
-   are still accepted.
+6. While the disks are full or the node is out of memory, a write that stores a value is refused (see `raft.state` and
+   `node.memory_guard`). Other writes, such as deletes, are still accepted.
 7. A write that needs a higher feature level than the cluster has is not added to a batch. It either waits for the level
    to rise or is refused.
 8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
    result, an empty batch acknowledges it.
 9. A process closes its session when it ends, so that no node keeps its last results. If its request for a session
    was resent and has opened a second one, it closes that one at once.
+10. Under overload, batches are kept small enough to be confirmed quickly, and a queued write that has too little time
+    left is refused instead of sent (see `congestion`). No write is refused like this while nothing is in flight.
 """
 
 from __future__ import annotations
@@ -30,10 +32,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
+from math import inf
+from operator import attrgetter
 from typing import get_args
 
 import msgspec
 
+from replidict.copy.congestion import Congestion
 from replidict.copy.interfaces import Consensus, Level
 from replidict.copy.statistics import Statistics
 from replidict.errors import (
@@ -59,6 +64,9 @@ from replidict.runtime.threads import Latch
 WINDOW = 4
 """The maximum number of batches in flight."""
 
+LOOK_AHEAD = 100
+"""How many writes without a timeout are skipped in the search for queued writes that are too late."""
+
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
 
@@ -81,6 +89,13 @@ REFUSALS: dict[str, type[ReplidictError]] = {
 MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
 """The advice in `DictFull`. It is not part of the operation's result, because every node stores that."""
 
+OVERLOADED = (
+    "the cluster is overloaded: writes are made faster than it, or the network to it, can take them. Make fewer writes "
+    "at once, or try again later"
+)
+"""The reason in the errors of a process that is behind."""
+
+SHED = f"this write was not sent, so it is not applied and never will be, because {OVERLOADED}"
 
 _CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
 """Frequent operations whose callers check all arguments themselves."""
@@ -90,17 +105,27 @@ class Write:
     """A write that is queued, in flight or answered. The node's thread sets `result` or `error`, and then calls `done`.
 
     `before` is an optional operation that is applied right before this one, in the same batch. The caller then gets the
-    result of `before` instead of this write's own.
+    result of `before` instead of this write's own. `timeout` is how long the caller waits, in seconds (rule 10).
     """
 
     __slots__ = (
         "abandoned", "answered", "before", "done", "error", "level", "operation", "result", "sent", "since", "size",
+        "taken_at", "timeout",
     )  # fmt: skip
 
+    taken_at: float
+    """When the write left the queue, from which time a lease counts. Operations of level 1 don't have it."""
+
     def __init__(
-        self, operation: cmd.Operation, size: int, done: Callable[[], object], before: cmd.Operation | None = None
+        self,
+        operation: cmd.Operation,
+        size: int,
+        done: Callable[[], object],
+        before: cmd.Operation | None = None,
+        timeout: float = inf,
     ) -> None:
         self.operation, self.size, self.done = operation, size, done
+        self.timeout = timeout
         self.level = operation.level
         if type(operation) not in _CHECKED:
             cmd.check(operation)
@@ -151,10 +176,14 @@ class _Batch(msgspec.Struct, eq=False):
     sent_at: float = 0.0
     snapshots: int = 0  # how many snapshots this node had installed before the batch was first sent
 
+    @property
+    def size(self) -> int:
+        return sum(map(attrgetter("size"), self.writes))
+
 
 class Proposals:
-    """The writes of one process. Any thread may use `submit`, `flush`, `give_up`, `detach`, `expire`,
-    `close_session`, `busy`, `doubt` and `settled`. The rest is for the node's thread."""
+    """The writes of one process. Any thread may use `doubt`, `settled` and the section "any thread". The rest is for
+    the node's thread."""
 
     def __init__(
         self, consensus: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
@@ -165,6 +194,7 @@ class Proposals:
         self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
         self._leaving = count()
         self._in_flight: dict[int, _Batch] = {}
+        self._congestion = Congestion(options.max_command_bytes)
         self._sequence = 0
         self._session: int | None = None
         self._nonce: bytes | None = None
@@ -174,6 +204,8 @@ class Proposals:
         self._failure: ReplidictError | None = None
         self.has_token = False
         """Whether this process has an access token, so that its node limits the work in a batch."""
+        self.out_of_memory: str | None = None
+        """The message of `DictFull` while the node has no memory for more values (rule 6)."""
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
@@ -226,14 +258,17 @@ class Proposals:
         self.doubt = object()
         return False
 
+    def recall(self, write: Write | None) -> bool:
+        """Drop a write if it was never sent, and return True. Otherwise the caller must undo it with another write."""
+        return write is not None and not write.sent and self._abandon(write)
+
     def _abandon(self, write: Write) -> bool:
         # Set `abandoned` before reading `sent`. `_take_queued` sets `sent` before it reads `abandoned`, so at least one
         # of the two threads sees what the other has set.
         write.abandoned = True
-        try:
-            self._queue.remove(write)
-        except ValueError:
-            pass  # it was already sent, or refused because the node is stopping
+        if not write.sent:
+            with suppress(ValueError):  # raised if it has just been sent or refused
+                self._queue.remove(write)
         return not write.sent
 
     def detach(self, write: Write, seconds: float) -> None:
@@ -260,6 +295,21 @@ class Proposals:
     def busy(self) -> bool:
         """Whether any write is queued or in flight, including those whose caller has given up."""
         return bool(self._queue or self._in_flight)
+
+    @property
+    def queued(self) -> int:
+        """How many writes wait to be sent."""
+        return len(self._queue)
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether writes have been sent, and are not confirmed yet."""
+        return self._session is not None and bool(self._in_flight)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the cluster is confirming this process's writes, but not as fast as they are made."""
+        return self._consensus.clock() < self._congestion.behind_until and self._consensus.state.leader is not None
 
     @property
     def keeps_large_result(self) -> bool:
@@ -297,12 +347,45 @@ class Proposals:
             if (batch.sent_by != route or overdue) and not self._send(batch, route, now):
                 return
         while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
-            if self._in_flight and len(self._queue) < sum([len(batch.writes) for batch in self._in_flight.values()]):
-                break  # rule 1
+            if self._in_flight and not self._may_add_batch():
+                break
             gathered = self._gather()
             if gathered is None or not self._send(gathered, route, now):
                 return
         self.unsent = bool(self._queue)
+
+    def _may_add_batch(self) -> bool:
+        """Whether another batch should join those in flight (rules 1 and 10)."""
+        batches = self._in_flight.values()
+        if len(self._queue) < sum([len(batch.writes) for batch in batches]):
+            return False
+        return sum([batch.size for batch in batches]) < WINDOW * self._congestion.batch_bytes
+
+    def _note_backlog(self, confirmed: _Batch) -> None:
+        """Measure a batch behind which writes are queued, and refuse the oldest ones if they are too late (rule 10)."""
+        queue, now = self._queue, self._consensus.clock()
+        with suppress(IndexError):  # raised once the queue is empty
+            since = queue[0].since
+            if len(queue) > 1:  # a renewal may have overtaken the oldest write
+                since = min(since, queue[1].since)
+            self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since)
+            if now < self._congestion.behind_until:
+                self._shed_oldest(now)
+
+    def _shed_oldest(self, now: float) -> None:
+        kept: list[Write] = []  # writes without a timeout, such as renewals, and the first one that has enough time
+        try:
+            while len(kept) < LOOK_AHEAD and (not kept or kept[-1].timeout == inf):
+                if not self._shed(write := self._queue.popleft(), now):
+                    kept.append(write)
+        finally:
+            self._put_back(kept)
+
+    def _shed(self, write: Write, now: float) -> bool:
+        """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it has."""
+        if is_late := self._congestion.is_too_late(write.since, write.timeout, now):
+            self._refuse([write], NotCommitted(SHED))
+        return is_late
 
     def _expire_detached(self) -> None:
         """Give up on detached writes whose deadline has passed."""
@@ -330,7 +413,7 @@ class Proposals:
             except BaseException:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
-            if not room and any(write.operation.stored_values() for write in writes):
+            if (not room or self.out_of_memory) and any(write.operation.stored_values() for write in writes):
                 if self._waits_for_room(writes[0]):
                     ahead = self._before_first_value(writes)
                     self._put_back(writes[len(ahead) :])
@@ -339,9 +422,9 @@ class Proposals:
         return self._begin_batch(writes)
 
     def _waits_for_room(self, write: Write) -> bool:
-        """Whether the disks may soon have room for this write, because keys were just deleted."""
+        """Whether there may soon be room for this write, because keys were just deleted."""
         forwarding = self._consensus.forwarding
-        seconds = 0.0 if forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
+        seconds = 0.0 if forwarding.alone and not self.out_of_memory else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
         return forwarding.frees_room or self._consensus.clock() < write.since + seconds
 
     @staticmethod
@@ -371,12 +454,16 @@ class Proposals:
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
         size = level = work = 0
+        sheds = self._in_flight and self.is_overloaded
         while self._queue:
             try:
                 write = self._queue.popleft()
             except IndexError:
                 break  # another thread has just removed the last write, in `give_up`
+            if sheds and self._shed(write, self._consensus.clock()):
+                continue
             if write.level > 1:
+                write.taken_at = self._consensus.clock()
                 level = level or self._level.current
             too_new = write.level > (level or 1)
             if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
@@ -388,7 +475,7 @@ class Proposals:
                     self._refuse([write], EncodingError(TOO_MUCH_WORK))
                     continue
                 work += its_work
-            if too_new or (writes and (size + write.size > self._options.max_command_bytes or work > BATCH_WORK)):
+            if too_new or (writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK)):
                 self._queue.appendleft(write)
                 break
             write.sent = True
@@ -410,7 +497,9 @@ class Proposals:
         others = []
         for write in writes:
             if write.operation.stored_values():
-                self._refuse([write], DiskFull(self._disk_full()))
+                self._refuse(
+                    [write], DictFull(self.out_of_memory) if self.out_of_memory else DiskFull(self._disk_full())
+                )
             else:
                 others.append(write)
         return others
@@ -493,6 +582,8 @@ class Proposals:
             for write, result in zip(batch.writes, results, strict=False):
                 write.result, write.answered = result, True
                 write.done()
+            if self._queue:
+                self._note_backlog(batch)
 
     def on_session_ended(self) -> None:
         """Start a new session after the current one has been closed, for instance as the least recently used.

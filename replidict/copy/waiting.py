@@ -86,7 +86,8 @@ class Waiter(ABC):
             notice(copy, prepared)
         if (token_id := acting_for.get()) is not None:
             prepared = _as_token(prepared, token_id)
-        write, deadline = Write(prepared.operation, prepared.size, self.wake, prepared.before), copy.clock() + seconds
+        write = Write(prepared.operation, prepared.size, self.wake, prepared.before, seconds)
+        deadline = copy.clock() + seconds
         try:
             copy.proposals.submit(write)
             woken = yield seconds
@@ -149,9 +150,9 @@ class Waiter(ABC):
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
             shown = Pending(self)
-            copy.call(lambda: None, shown.finish, reads=True)
-            if not (yield from shown.wait(seconds)):
-                raise copy.copy_timeout(seconds)
+            with copy.awaiting_copy(shown.finish):
+                if not (yield from shown.wait(seconds)):
+                    raise copy.copy_timeout(seconds)
         if copy.failure is not None:
             raise_copy(copy.failure)
 

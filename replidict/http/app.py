@@ -70,17 +70,14 @@ BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.
 
 
 class _ShownMetrics:
-    """The metrics of a registry, without the queues that a caller may not read."""
+    """The metrics of a node, without the queues that a caller may not read, and those of a registry."""
 
-    def __init__(self, registry: CollectorRegistry, caller: Caller) -> None:
-        self._registry, self._sees = registry, caller.sees_queue
+    def __init__(self, node: Collector, registry: CollectorRegistry, caller: Caller) -> None:
+        self._node, self._registry, self._caller = node, registry, caller
 
     def collect(self) -> Iterator[Metric]:
-        for metric in self._registry.collect():
-            metric.samples = [
-                each for each in metric.samples if "queue" not in each.labels or self._sees(each.labels["queue"])
-            ]
-            yield metric
+        yield from self._node._collect(self._caller.sees_queue)
+        yield from self._registry.collect()
 
 
 class Metrics:
@@ -88,7 +85,7 @@ class Metrics:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._registry = CollectorRegistry()
-        self._registry.register(Collector(d))
+        self._node = Collector(d)
         ProcessCollector(registry=self._registry)
         labels = ["method", "route"]
         self._requests = Counter(
@@ -106,7 +103,7 @@ class Metrics:
     async def page(self, request: Request) -> Response:
         """GET /metrics, in the format that the Accept header asks for."""
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        shown = _ShownMetrics(self._registry, caller_of(request))
+        shown = _ShownMetrics(self._node, self._registry, caller_of(request))
         return Response(encode(shown), headers={"Content-Type": content_type})
 
     def measured(self, app: ASGIApp) -> ASGIApp:

@@ -120,7 +120,7 @@ class RaftNode(DictCopy, EngineListener):
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.wall_clock = arguments.get("wall_clock", self.wall_clock)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
-        self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, memory)
+        self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, self.proposals, memory)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)
@@ -399,6 +399,7 @@ class RaftNode(DictCopy, EngineListener):
             feed()
         if self.store.table.due:
             self.store.update_table()
+            self._limit_keeper.fit_memory(size_of(self.machine))  # much may be written between two full steps
         if is_full:
             self._has_snapshot = engine.snapshots.under_way
             self.store.note_applied(engine.state.last_applied)

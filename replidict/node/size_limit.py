@@ -18,14 +18,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from replidict.copy.proposals import Proposals
 from replidict.copy.watch_history import History
 from replidict.machine import commands as cmd
 from replidict.machine.size.limit import SizeLimit
 from replidict.machine.size.total import size_of
 from replidict.node.feature_level import FeatureLevel
+from replidict.node.memory_guard import SMALL_HISTORY, SMALL_LOG, MemoryGuard
 from replidict.options import NO_NETWORK, MiB, Options
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.memory import memory_left
 
 logger = Logger(__name__)
 
@@ -65,12 +68,18 @@ def _default_limit(options: Options, memory: int, address: str) -> int:
 class LimitKeeper:
     """Puts the members' limits into the log, and warns when the dict gets full. For the node's thread."""
 
-    def __init__(self, engine: Engine, level: FeatureLevel, history: History, memory: int | None) -> None:
+    def __init__(
+        self, engine: Engine, level: FeatureLevel, history: History, proposals: Proposals, memory: int | None
+    ) -> None:
         """`memory` is how many bytes this process may use, if that is known."""
         self._engine, self._level, self._history, self._memory = engine, level, history, memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
         self._has_warned = False
         self._refusals = 0
+        self._proposals = proposals
+        self._log_bytes = engine.log.most_memory
+        name = "this node" if engine.address == NO_NETWORK else f"the node {engine.address}"
+        self._guard = MemoryGuard(name, memory or 0, memory_left)
 
     @property
     def is_outdated(self) -> bool:
@@ -85,7 +94,7 @@ class LimitKeeper:
         if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
         size, refusals = size_of(engine.machine), engine.machine.refused_as_full
-        self._fit_history(size)
+        self.fit_memory(size)
         if (limit := engine.machine.size_limit) is None:
             return
         if refusals > self._refusals and engine.state.is_leader:
@@ -97,12 +106,20 @@ class LimitKeeper:
             self._has_warned = True
             logger.warning("%s: %s", engine.address, self._describe(size, limit))
 
-    def _fit_history(self, size: int) -> None:
-        """Follow rule 4, unless the program has chosen the size of the history."""
-        options, memory = self._engine.state.options, self._memory
-        if memory is not None and options.history_bytes == Options.history_bytes:
-            unused = max(_default_limit(options, memory, self._engine.address) - size, 0)
-            self._history.most_bytes = min(options.history_bytes, int(memory * HISTORY_SHARE) + unused)
+    def fit_memory(self, size: int) -> None:
+        """Size the caches for a dict of `size` bytes (rule 4), and do what the `MemoryGuard` decides."""
+        engine, guard, memory = self._engine, self._guard, self._memory
+        if memory is None:
+            return
+        options = engine.state.options
+        history = options.history_bytes
+        if history == Options.history_bytes:  # otherwise the program has chosen it
+            unused = max(_default_limit(options, memory, engine.address) - size, 0)
+            history = min(history, int(memory * HISTORY_SHARE) + unused)
+        guard.step(engine.clock(), size)
+        self._history.most_bytes = min(history, SMALL_HISTORY) if guard.is_short else history
+        engine.log.most_memory = min(self._log_bytes, SMALL_LOG) if guard.is_short else self._log_bytes
+        self._proposals.out_of_memory = guard.refusal
 
     def _describe(self, size: int, limit: SizeLimit) -> str:
         smallest = [self._engine.address_of(name) for name, each in limit.members.items() if each == limit.bytes]

@@ -214,6 +214,8 @@ class Report(_AttachMessage, frozen=True, tag=7):
     decoded, because many keys that collide would take seconds."""
     applied: int
     """The index of the last log entry that the process's copy includes."""
+    queued_writes: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0
+    """How many writes of the process wait to be sent."""
 
 
 class Leave(_AttachMessage, frozen=True, tag=8):
@@ -385,6 +387,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """Always True. Without it, a program of release 0.5.0 uses neither `Renew` nor side connections."""
     loaded_at: int | None = 0
     """A copy has the cluster's data from this index on. None if the node is a new member that doesn't have it yet."""
+    out_of_memory: str | None = None
+    """The message of `DictFull` while the node has no memory for more values."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):

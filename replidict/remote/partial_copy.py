@@ -427,11 +427,11 @@ class PartialCopy(RemoteCopy):
                 changed[key] = replace_in(row, value=kept.value)
 
     def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
-        """Record when pinned keys were stored (rule 6)."""
+        """Record when pinned keys were stored, but not their values (rule 6)."""
         history = self.history
         for each in effects:
             if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:
-                history.keep([KeyChange(each.position, each.key, each.value, each.revision, None, "set")])
+                history.keep([KeyChange(each.position, each.key, b"", each.revision, None, "set")])
                 history.newest = history.announced = each.revision
 
     def _apply_leases(self, states: list[fx.LeaseState], has_gap: bool) -> None:

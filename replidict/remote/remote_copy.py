@@ -65,6 +65,7 @@ class RemoteCopy(DictCopy):
         self._rows: list[tuple[int, bytes, bytes, int]] = []
         self.has_state = False
         self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
+        self._reported_queued = 0
         self.leases.renew_directly = link.renew
         self.withhold_copy()  # rule 4
 
@@ -99,12 +100,12 @@ class RemoteCopy(DictCopy):
         state is arriving."""
         if seconds is None and not self.is_readable and not in_node_thread():
             deadline = self.clock() + self.timeout
-            shown = self.call(lambda: None, reads=True)
-            while not shown.wait(CHECK_INTERVAL):
-                give_up_if_cancelled()
-                is_arriving = (self.is_receiving_state and self.stuck is None) or self.has_state
-                if not is_arriving and (self.clock() >= deadline or self.link.has_wrong_credentials):
-                    raise self.copy_timeout(self.timeout)
+            with self.awaiting_copy() as shown:
+                while not shown.wait(CHECK_INTERVAL):
+                    give_up_if_cancelled()
+                    is_arriving = (self.is_receiving_state and self.stuck is None) or self.has_state
+                    if not is_arriving and (self.clock() >= deadline or self.link.has_wrong_credentials):
+                        raise self.copy_timeout(self.timeout)
         super().await_copy(seconds)
 
     @override
@@ -221,6 +222,7 @@ class RemoteCopy(DictCopy):
                 self._apply(first, commands)
             case msg.NodeStatus():
                 self.link.on_status(message)
+                self.proposals.out_of_memory = message.out_of_memory
                 if self._loaded_at is None:
                     self._loaded_at = message.loaded_at
                 self._report()
@@ -267,10 +269,12 @@ class RemoteCopy(DictCopy):
         self._state, self._rows = None, []  # last, so that a caller who waits for the copy sees no gap
 
     def _report(self) -> None:
-        """Tell the node how many watchers this process has, how long its writes took, and what it has applied."""
+        """Tell the node about this process's watchers and writes, and what it has applied."""
         times = self.statistics.times()
-        if times or self.prefixes is None:  # the node knows the rest of a partial copy
-            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index))
+        queued = self.proposals.queued
+        if times or queued or self._reported_queued or self.prefixes is None:  # the node knows the rest
+            self._reported_queued = queued
+            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index, queued))
 
     @override
     def stop(self, failure: ReplidictError) -> None:

@@ -1,16 +1,21 @@
-"""Finds out how much memory this process may use."""
+"""Finds out how much memory this process may use, and how much of that is left."""
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 UNUSED_ADDRESSES = 512 * 1024 * 1024
 """The part of a limit on the address space that is assumed to hold no data, in bytes, but at most half of it. The C
 library reserves 64 MiB for each thread."""
+
+LIMIT_KEPT = 60.0
+"""How long `memory_left` relies on the limit of the control group, in seconds. A container can be resized."""
 
 _LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 
@@ -19,6 +24,23 @@ def memory_limit() -> int | None:
     """Return the smallest of the machine's memory and the limits on this process, in bytes, or None if none of them is
     known. Swap doesn't count."""
     return min((limit for limit in _limits() if limit > 0), default=None)
+
+
+def memory_left() -> int | None:
+    """Return how many more bytes this process may use before it reaches one of its limits, or None if that is unknown,
+    as it is outside Linux. What other processes use doesn't count."""
+    left = None
+    if sys.platform == "linux":
+        with suppress(OSError):  # for instance because no descriptor is left
+            pages = Path("/proc/self/statm").read_bytes().split()
+            _, resident, of_files, _, _, data, _ = (int(each) * resource.getpagesize() for each in pages)
+            used = [
+                (_resident_limit(int(time.monotonic() / LIMIT_KEPT)), resident - of_files),
+                (resource.getrlimit(resource.RLIMIT_DATA)[0], data),
+                (resource.getrlimit(resource.RLIMIT_AS)[0], data),  # the C library fills the rest with reservations
+            ]
+            left = min((limit - size for limit, size in used if limit > 0), default=None)
+    return left
 
 
 def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
@@ -76,10 +98,18 @@ if sys.platform == "win32":
 else:
     import resource
 
-    def _limits() -> Iterator[int]:
+    def _resident_limits() -> Iterator[int]:
         with suppress(OSError, ValueError):
             yield os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield from cgroup_limits()
+
+    @lru_cache(1)
+    def _resident_limit(period: int) -> int:
+        """Return the smallest limit on resident memory, or 0. It is read once in each period."""
+        return min(_resident_limits(), default=0)
+
+    def _limits() -> Iterator[int]:
+        yield from _resident_limits()
         data, addresses = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS))
         if data != resource.RLIM_INFINITY:
             yield data

@@ -14,6 +14,7 @@ import random
 import time
 import uuid
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -418,8 +419,10 @@ class NodeRunner(ThreadRunner):
         ).result()
 
     def status(self) -> Status:
-        """Return the node's status, including the attached processes."""
-        return self.node.status() if self._attached is None else self._attached.status()
+        """Return the node's status, including the attached processes, and the backlog of all its programs."""
+        status = self.node.status() if self._attached is None else self._attached.status()
+        queued = self._connected.queued_writes + (0 if self._attached is None else self._attached.queued_writes)
+        return replace(status, queued_writes=status.queued_writes + queued) if queued else status
 
     @override
     def _ending(self, error: ReplidictError) -> None:

@@ -84,3 +84,19 @@ def test_a_closed_dict_is_reported_as_stopped(replidict_dict: Dict) -> None:
     replidict_dict.close()
     page = collected(replidict_dict)
     assert [labels["role"] for labels, value in page["replidict_role"][2] if value] == ["stopped"]
+
+
+def test_only_the_largest_queues_have_a_label(replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The others are added up. A token's holder gets the largest and the sum of the queues that it may read."""
+    monkeypatch.setattr("replidict.contrib.prometheus.MAX_QUEUES", 2)
+    for prefix, jobs in {"a/1/": 1, "a/2/": 2, "a/3/": 3, "b/": 4}.items():
+        for _ in range(jobs):
+            replidict_dict.queue(prefix).put(None)
+
+    def waiting(metrics: Any) -> dict[str, float]:
+        (jobs,) = (each.samples for each in metrics if each.name == "replidict_jobs")
+        return {each.labels["queue"]: each.value for each in jobs if each.labels["state"] == "waiting"}
+
+    collector = Collector(replidict_dict)
+    assert waiting(collector.collect()) == {"a/3/": 3, "b/": 4, "(other)": 3}
+    assert waiting(collector._collect(lambda prefix: prefix != "b/")) == {"a/2/": 2, "a/3/": 3, "(other)": 1}

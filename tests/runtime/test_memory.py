@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from replidict.runtime.memory import cgroup_limits, memory_limit
+from tests.support.concurrency import run
 
 V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw"
 V1_FILE = "memory.limit_in_bytes"
@@ -56,3 +57,15 @@ def test_resource_limits(kind: str, expected: int) -> None:
         f"resource.setrlimit(resource.{kind}, (400 << 20, 400 << 20)); print(memory_limit() >> 20)"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == f"{expected}\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_memory_that_is_used_is_not_left() -> None:
+    """The figure follows the process's real memory."""
+    script = (
+        "import resource; from replidict.runtime.memory import memory_left; "
+        "resource.setrlimit(resource.RLIMIT_DATA, (400 << 20, 400 << 20)); "
+        "before = memory_left(); used = bytes(100 << 20); print(before >> 20, memory_left() >> 20)"
+    )
+    before, after = map(int, run(script).stdout.split())
+    assert 200 < before < 400 and 99 <= before - after <= 102

@@ -79,7 +79,7 @@ class Subscriber(ABC):
         """The last renewal that the process has asked for."""
         self.status: bytes | None = None
         """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
-        self.watchers = 0
+        self.watchers = self.queued_writes = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
         self.token: TokenRecord | None = None
@@ -186,7 +186,8 @@ class CopyFeed(ABC, Generic[Served]):
                 self._renew(process, message)
             case msg.Forward(command):
                 self._forward(process, command)
-            case msg.Report(watchers, times, applied):
+            case msg.Report(watchers, times, applied, queued_writes):
+                process.queued_writes = queued_writes
                 process.watchers = watchers
                 if process.feed is not None:
                     process.feed.on_applied(applied)
@@ -367,7 +368,14 @@ class CopyFeed(ABC, Generic[Served]):
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
-        unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for, node.loaded_at
+        out_of_memory = node.proposals.out_of_memory
+        unusual = (
+            engine.forwarding.frees_room,
+            node.read_only,
+            node.feature_level.waits_for,
+            node.loaded_at,
+            out_of_memory,
+        )
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
         is_news = told != self._reported
@@ -400,6 +408,7 @@ class CopyFeed(ABC, Generic[Served]):
             expired=expired,
             frees_room=engine.forwarding.frees_room,
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
+            out_of_memory=out_of_memory,
         )
         # Only full copies hide expired keys, and they are always due.
         full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
@@ -410,6 +419,11 @@ class CopyFeed(ABC, Generic[Served]):
             if process.feed is not None and (is_news or not process.sends_pings):
                 process.feed.report_progress()
                 self._visit(process)
+
+    @property
+    def queued_writes(self) -> int:
+        """How many writes wait in the processes, according to their last reports. Any thread may read this."""
+        return sum([each.queued_writes for each in list(self._processes.values())])
 
     def _reported_status(self) -> Status:
         return self._node.status()

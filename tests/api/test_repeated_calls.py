@@ -1,0 +1,211 @@
+"""Nothing keeps growing in a program that repeats its calls with ever new names, values and numbers.
+
+The tests count what can be reached from a dict and its node, so a few dozen repetitions show a leak of one entry each.
+Set `REPLIDICT_REPEATS=2000` for a long run.
+"""
+
+import asyncio
+import gc
+import inspect
+import logging
+import os
+import queue
+import re
+import sqlite3
+import sys
+import time
+from collections import Counter, deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from types import ModuleType
+
+import pytest
+
+from replidict import ReplicatedDict, ReplidictError
+from replidict.copy.statistics import Statistics
+from replidict.copy.watch_history import History
+from replidict.machine.clock import Deadlines
+from replidict.machine.key_index import KeyIndex
+from replidict.node.deadline_history import DeadlineHistory
+from replidict.raft.digest_comparison import DigestComparison
+from replidict.storage.log import CachedLog
+from replidict.storage.state_table import StateTable
+from replidict.storage.store import Store
+from tests.support import every_call
+from tests.support.clusters import (
+    KINDS,
+    QUICK,
+    alone,
+    cluster,
+    credentials,
+    free_addresses,
+    opener_for,
+    set_timeout,
+    wait_until,
+)
+from tests.support.every_call import PREFIXES, USES, administration, blocking, do, name, ttl
+from tests.support.internals import copy_of
+
+REPEATS = int(os.environ.get("REPLIDICT_REPEATS", "16"))
+SMALL = replace(QUICK, durability="process", log_retain=5, history_entries=20, snapshot_retain=0)
+SHORT = 0.002
+OWN = re.compile(r"replidict\.(?!contrib|testing|command|http)")
+
+BOUNDED = (
+    Statistics | Store | CachedLog | StateTable | DigestComparison | History | KeyIndex | Deadlines | DeadlineHistory
+)
+"""These take more than a few dozen calls to reach their limits. The chaos test `soak` covers them."""
+
+
+def census(roots):
+    """Count the items of all containers that the roots and the package's modules lead to, by the owner's class."""
+    modules = {title: vars(module) for title, module in sys.modules.copy().items() if type(module) is ModuleType}
+    found, seen = Counter(), {*map(id, modules.values())}
+    del modules["replidict.storage.schema"]  # it caches a statement for each number of rows, up to a limit
+    todo = [("", root) for root in roots]
+    todo += [(title, each) for title in modules if OWN.match(title) for each in [*modules[title].values()]]
+    for owner, each in todo:
+        if id(each) in seen or issubclass(
+            type(each), type | ModuleType | logging.Logger | sqlite3.Connection | BOUNDED
+        ):
+            continue
+        seen.add(id(each))
+        if issubclass(type(each), dict | list | set | deque):
+            found[owner] += len(each)
+        title = type(each).__name__ if str(type(each).__module__).startswith("replidict") else owner
+        todo += [(title, other) for other in gc.get_referents(each) if gc.is_tracked(other) or type(other) is dict]
+    return found
+
+
+def assert_steady(dicts, repeat):
+    """Call `repeat` with new numbers. Fails if every other call has left something behind that doesn't go away."""
+    roots = [*dicts, *(copy_of(d).history.waiters for d in dicts)]
+    repeat(range(1000, 1004))
+    before = census(roots)
+    repeat(range(2000, 2000 + REPEATS))
+    deadline = time.monotonic() + 30
+    while grown := {owner: more for owner, more in (census(roots) - before).items() if more >= REPEATS / 2}:
+        assert time.monotonic() < deadline, f"after {REPEATS} repetitions, these have more items: {grown}"
+        time.sleep(0.1)
+
+
+@pytest.fixture(autouse=True)
+def no_log():
+    """pytest keeps every log record, and with it the record's arguments."""
+    logging.disable()
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def test_every_call_is_repeated():
+    """A new method must be added to `every_call`, unless a program calls it only a few times."""
+    rare = {"add_peer", "remove_peer", "transfer_leadership", "attach", "connect", "on_stop"}
+    with_files = {"backup", "restore", "revert"}
+    methods = {title for title, _ in inspect.getmembers(ReplicatedDict, callable) if not title.startswith("_")}
+    assert methods - set(re.findall(r"\.(\w+)\(", inspect.getsource(every_call))) == rare | with_files
+
+
+@pytest.mark.parametrize("kind", [*KINDS, "token"])
+def test_calls_that_succeed(tmp_path, kind, monkeypatch):
+    """Neither the program nor its node keeps anything of the calls of threads and coroutines."""
+    monkeypatch.setattr("replidict.remote.remote_reads.RECENT_ROWS", 10)
+    with ExitStack() as stack:
+        how = {"options": SMALL, "timeout": 60}
+        security = {"secret": "s" * 32} if kind == "token" else credentials()
+        d = node = stack.enter_context(ReplicatedDict(tmp_path, address=free_addresses(1)[0], **how, **security))
+        if kind == "token":
+            token = node.create_token("program", write=PREFIXES)
+            d = stack.enter_context(ReplicatedDict.connect(node.status().address, token=token, **how))
+        elif kind != "own":
+            d = stack.enter_context(opener_for(node, tmp_path, kind, **how)())
+        loop = stack.enter_context(asyncio.Runner())
+
+        def repeat(numbers):
+            for use in USES if kind == "token" else [*USES, administration]:
+                for n in numbers:
+                    loop.run(use(d.aio, n)) if n % 4 < 2 else blocking(use(d, n))
+
+        assert_steady([d, node], repeat)
+
+
+async def _snapshot(d, n):
+    watch = d.watch(prefix=name(n), snapshot=True)
+    try:
+        await do(watch.next(SHORT))
+    finally:
+        await do(watch.close())
+
+
+WAITS = [
+    lambda d, n: d.set(name(n), n),
+    lambda d, n: getattr(d, "sync", d).submit(name(n), n),
+    lambda d, n: d.get(name(n)),
+    lambda d, n: d.get(name(n), linearizable=True),
+    lambda d, n: d.wait_ready(SHORT),
+    lambda d, n: d.transact(lambda t: t.set(name(n), n)),
+    lambda d, n: d.lease(ttl(n)),
+    lambda d, n: d.register(name(n), n, ttl=ttl(n)),
+    lambda d, n: d.lock(name(n), ttl=ttl(n)).acquire(timeout=SHORT),
+    lambda d, n: d.semaphore(name(n), 2).acquire(timeout=SHORT),
+    lambda d, n: d.queue(name(n)).put(n),
+    lambda d, n: d.queue("a/jobs/", ttl=ttl(n)).get(timeout=SHORT),
+    lambda d, n: d.stream(name(n)).append(n),
+    lambda d, n: d.tokens(),
+    _snapshot,
+]
+"""One call for each way of waiting for the cluster."""
+
+
+def fail_repeatedly(d, waits, numbers):
+    """Let each call time out in a coroutine, cancel it in another, and let it time out in this thread."""
+
+    async def attempt(wait, d, n):
+        with suppress(ReplidictError, queue.Empty, asyncio.QueueEmpty, TimeoutError):
+            await do(wait(d, n))
+
+    async def in_tasks():
+        tasks = [asyncio.create_task(attempt(wait, d.aio, n)) for wait in waits for n in numbers for _ in range(2)]
+        await asyncio.sleep(0)
+        for task in tasks[::2]:
+            task.cancel()
+        await asyncio.gather(*tasks[1::2])
+
+    asyncio.run(in_tasks())
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(blocking, [attempt(wait, d, n) for wait in waits for n in numbers]))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
+    """A program that keeps trying during an outage doesn't grow, and neither does its node."""
+    with cluster(tmp_path, 2, options=SMALL, timeout=60) as (node, other), ExitStack() as stack:
+        d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path / "n0", kind, timeout=60)())
+        d.queue("a/jobs/").put(1)
+        registration, lost = d.register("a/registered", 0, ttl=600), d.lock("a/lost", ttl=600)
+        lost.acquire()
+        held = lost.held
+        other.close()
+        wait_until(lambda: node.status().leader is None is d.status().leader, "no leader is known")
+        copy_of(d).leases.expire(held._request.lease, "the test says so")
+        set_timeout(d, SHORT)
+        registration._timeout = SHORT
+        more = [lambda d, n: registration.update(n), lambda d, n: d.set(name(n), n, fence=held)]
+        assert_steady([d, node], partial(fail_repeatedly, d, [*WAITS, *more]))
+
+
+def test_calls_that_wait_for_the_copy(d):
+    """Calls that have waited in vain until the copy may be read are forgotten."""
+    copy_of(d)._is_as_new = lambda: False
+    copy_of(d).call_and_wait(copy_of(d).withhold_copy)
+    set_timeout(d, SHORT)
+    assert_steady([d], partial(fail_repeatedly, d, [lambda d, n: d.get(name(n)), _snapshot]))
+
+
+def test_a_registration_keeps_no_old_values(tmp_path):
+    """The history of a partial copy only says when the key was stored."""
+    with alone(tmp_path, "connected-none", timeout=60) as d, d.register("key", "old") as registration:
+        registration.update("new")
+        history = copy_of(d).history
+        assert {change.value for number in range(history.end) for change in history.piece(number)} == {b""}

@@ -1,0 +1,49 @@
+"""A node whose process is short of memory shrinks its caches, and then refuses the values of its own callers."""
+
+import pytest
+
+from replidict import DictFull
+from replidict.node import memory_guard
+from replidict.node.memory_guard import SMALL_HISTORY, SMALL_LOG, MemoryGuard
+from replidict.options import MiB
+from tests.support.clusters import QUICK, cluster, node_of, opener_for, wait_until
+from tests.support.internals import copy_of
+
+
+def test_the_stages(caplog):
+    """Deleting keys helps even if the process doesn't shrink, but only until it grows again."""
+    guard = MemoryGuard("this node", 320 * MiB, lambda: left * MiB)
+    stages = [
+        (200, 50, False, False), (70, 90, True, False), (90, 90, True, False), (39, 100, True, True),
+        (41, 99, True, True), (39, 50, True, False), (36, 90, True, False), (30, 100, True, True),
+        (5, 10, True, True), (50, 10, True, False), (200, 10, False, False),
+    ]  # fmt: skip
+    for minute, (left, size, is_short, refuses) in enumerate(stages):
+        guard.step(60 * minute, size * MiB)
+        assert (guard.is_short, guard.refusal is not None) == (is_short, refuses), (left, size)
+    assert (caplog.text.count("shrinks its caches"), caplog.text.count("values are refused")) == (1, 2)
+
+
+def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
+    """They can still delete and lock. The other members and the cluster's limit are not affected."""
+    monkeypatch.setattr(memory_guard, "PAUSES", (0, 0))
+    with (
+        cluster(tmp_path, 2, options=QUICK, timeout=60) as (short, other),
+        opener_for(short, tmp_path, "connected-none", options=QUICK, timeout=60)() as program,
+    ):
+        wait_until(lambda: other.status().max_dict_bytes is not None, "there is a limit")
+        node, limit = node_of(short), other.status().max_dict_bytes
+        with monkeypatch.context() as patched:
+            patched.setattr(node._limit_keeper._guard, "_measure", lambda: MiB)
+            wait_until(lambda: copy_of(program).proposals.out_of_memory, "the program knows")
+            assert (node.history.most_bytes, node.engine.log.most_memory) == (SMALL_HISTORY, SMALL_LOG)
+            for d in short, program:
+                with pytest.raises(DictFull, match=f"{short.status().address} has only 1 of .* MiB of memory left"):
+                    d["key"] = 1
+                other["key"] = 2
+                with d.lock("lock"):
+                    del d["key"]
+            assert other.status().max_dict_bytes == limit
+        wait_until(lambda: not copy_of(program).proposals.out_of_memory, "there is memory again")
+        program["key"] = short["key"] = 3
+        assert node.history.most_bytes > SMALL_HISTORY

@@ -1,0 +1,114 @@
+"""Programs that offer more writes than the cluster can take. The capacity is that of the leader's lines."""
+
+from collections import Counter
+from contextlib import contextmanager
+from itertools import count
+
+import pytest
+
+from replidict.copy.calls import given_up
+from replidict.copy.locks import HELD, LockSpec
+from replidict.copy.proposals import Write
+from replidict.errors import NotCommitted, OutcomeUnknown
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode, encode_key
+from replidict.options import Options
+from tests.simulator.connected import connected, hold_lock, wait
+from tests.simulator.connected_scenarios import started
+from tests.simulator.run_under_faults import new_cluster
+
+pytestmark = pytest.mark.simulated
+
+CAPACITY, SIZE, TIMEOUT = 100, 2000, 5.0
+NUMBERS = count()
+
+
+@contextmanager
+def limited():
+    """Yield a cluster that can take `CAPACITY` writes per second, its listeners, and its leader."""
+    with new_cluster(1, 3, Options()) as cluster:
+        listeners, leader, _ = started(cluster)
+        cluster.network.bandwidth |= {(leader.address, other): CAPACITY * SIZE for other in cluster.machines}
+        yield cluster, listeners, leader
+
+
+def offer(cluster, copy, outcomes, timeout=TIMEOUT):
+    """Write as a caller does, and add the error, or None, to `outcomes`."""
+
+    def answered():
+        if not write.abandoned:
+            timer.cancel()
+            outcomes.append(write.error)
+
+    write = Write(cmd.Put(encode_key("key"), encode(f"{next(NUMBERS)}|".ljust(SIZE))), SIZE, answered, None, timeout)
+    timer = cluster.loop.after(timeout, lambda: outcomes.append(given_up(copy, write, timeout)))
+    copy.proposals.submit(write)
+
+
+def flood(cluster, copies, factor, seconds, outcomes):
+    for _ in range(10 * seconds):
+        for number in range(factor * CAPACITY // 10):
+            offer(cluster, copies[number % len(copies)], outcomes)
+        wait(cluster, 0.1)
+
+
+@pytest.mark.parametrize(("factor", "programs"), [(2, 0), (10, 0), (2, 8), (10, 8)])
+def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
+    """The rest fails as overloaded. Locks, the leader and a quiet program are unaffected, and the backlog is gone
+    within the timeout. Without connected programs, the flood comes from the leader's own process."""
+    with limited() as (cluster, listeners, leader):
+        quiet, *others = (connected(listeners, leader.address, f"client {n}", copy=()) for n in range(programs + 1))
+        copies = [each.copy for each in others] or [leader.node]
+        locks = [hold_lock(cluster, each) for each in (quiet, *others)]
+        term, outcomes, of_quiet, confirmed = leader.node.status().term, [], [], []
+        for _ in range(6):
+            offer(cluster, quiet.copy, of_quiet)
+            flood(cluster, copies, factor, 2, outcomes)
+            confirmed.append(outcomes.count(None))
+        assert confirmed[-1] - confirmed[2] > 0.8 * CAPACITY * 6, "after the first timeouts"
+        assert copies[0].status().queued_writes > 0
+        wait(cluster, TIMEOUT)
+        offer(cluster, copies[0], of_quiet, timeout=0.1)
+        wait(cluster, 0.1)
+        kinds = Counter(map(type, outcomes))
+        assert kinds[OutcomeUnknown] < 0.01 * kinds[type(None)]
+        assert 0 <= leader.node.revision - len(of_quiet) - kinds[type(None)] <= kinds[OutcomeUnknown]
+        assert kinds[NotCommitted] and all("overloaded" in str(error) for error in outcomes if error)
+        assert of_quiet == [None] * 7
+        assert all(lock.state is HELD for lock in locks) and leader.node.status().term == term
+
+
+def test_a_lock_is_kept_although_its_request_has_waited_longer_than_its_ttl():
+    """A lease counts from when its request leaves the queue, and its renewals overtake the flood."""
+    with limited() as (cluster, _, leader):
+        flood(cluster, [leader.node], 3, 4, [])
+        request = leader.node.locks.request(spec := LockSpec("lock", 2.0, False, 0, ""), lambda: None)
+        leader.node.locks.ask(request, spec, True)
+        flood(cluster, [leader.node], 3, 7, [])
+        assert request.state is HELD
+
+
+def test_a_stall_is_no_overload():
+    """Writes that have queued up while the followers were paused are all sent, although little time is left."""
+    with new_cluster(1, 3, Options(election_timeout=5)) as cluster:
+        _, leader, _ = started(cluster)
+        followers, outcomes = [each for each in cluster.machines.values() if each is not leader], []
+        flood(cluster, [leader.node], 1, 1, outcomes)
+        for each in followers:
+            each.pause()
+        flood(cluster, [leader.node], 1, 4, outcomes)
+        for each in followers:
+            each.resume()
+        wait(cluster, TIMEOUT)
+        assert outcomes == [None] * 5 * CAPACITY
+
+
+def test_a_distant_cluster_gets_large_batches():
+    """A long round trip is not mistaken for congestion."""
+    with new_cluster(1, 3, Options()) as cluster:
+        listeners, leader, _ = started(cluster)
+        program, outcomes = connected(listeners, leader.address, copy=()), []
+        cluster.network.slow[program.name, leader.address] = 0.4
+        flood(cluster, [program.copy], 3, 5, outcomes)
+        wait(cluster, TIMEOUT)
+        assert outcomes == [None] * 15 * CAPACITY
