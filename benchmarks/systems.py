@@ -94,7 +94,7 @@ class EtcdMember(Member):
     """An etcd server, and its client in a process of its own."""
 
     def __init__(self, command: list[str], endpoint: str, output: Path) -> None:
-        self._command, self._endpoint, self._output = command, endpoint, output
+        self._command, self.endpoint, self._output = command, endpoint, output
         self._server: Program | None = None
 
     @property
@@ -106,7 +106,7 @@ class EtcdMember(Member):
     @override
     def start(self, **more: Any) -> None:
         self._server = Program(self._command, self._output)
-        self._client = Child("etcd", {"endpoint": self._endpoint, **more})
+        self._client = Child("etcd", {"endpoint": self.endpoint, **more})
 
     @override
     def kill(self) -> None:

@@ -14,7 +14,7 @@ import re
 import sqlite3
 import sys
 import time
-from collections import Counter, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -27,6 +27,7 @@ from replidict import ReplicatedDict, ReplidictError
 from replidict.copy.statistics import Statistics
 from replidict.copy.watch_history import History
 from replidict.machine.clock import Deadlines
+from replidict.machine.digest import StateDigest
 from replidict.machine.key_index import KeyIndex
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.raft.digest_comparison import DigestComparison
@@ -54,7 +55,16 @@ SHORT = 0.002
 OWN = re.compile(r"replidict\.(?!contrib|testing|command|http)")
 
 BOUNDED = (
-    Statistics | Store | CachedLog | StateTable | DigestComparison | History | KeyIndex | Deadlines | DeadlineHistory
+    Statistics
+    | Store
+    | CachedLog
+    | StateTable
+    | DigestComparison
+    | History
+    | KeyIndex
+    | StateDigest
+    | Deadlines
+    | DeadlineHistory
 )
 """These take more than a few dozen calls to reach their limits. The chaos test `soak` covers them."""
 
@@ -72,7 +82,7 @@ def census(roots):
         ):
             continue
         seen.add(id(each))
-        if issubclass(type(each), dict | list | set | deque):
+        if type(each) in (dict, defaultdict, OrderedDict, list, set, deque) and not getattr(each, "maxlen", None):
             found[owner] += len(each)
         title = type(each).__name__ if str(type(each).__module__).startswith("replidict") else owner
         todo += [(title, other) for other in gc.get_referents(each) if gc.is_tracked(other) or type(other) is dict]

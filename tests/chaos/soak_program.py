@@ -1,0 +1,57 @@
+"""One program of the chaos test `soak`. It answers each line of its input with its figures, and ends with its input."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import logging
+import sys
+from itertools import count
+
+from replidict import Options, ReplicatedDict
+from replidict.archive import upload
+from replidict.copy import statistics
+from replidict.machine import digest
+from replidict.node import backups, deadline_history
+from tests.support.every_call import USES, administration, blocking
+
+
+def main(how: dict, first: int, cycle: float) -> None:
+    """Open a dict with the arguments `how`. Snapshots and the archive are renewed every `cycle` seconds."""
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    backups.EVERY = upload.TIDY_EVERY = upload.READERS_GRACE = cycle
+    digest.GATHER_ROWS = 100
+    statistics.INTERVALS = 10
+    deadline_history.MAX_BYTES = 10_000
+    backups.POLL_INTERVAL = cycle / 4
+    how["options"] = Options(**how["options"])
+    uses, numbers = USES if "token" in how else [*USES, administration], count(first)
+    with (
+        (ReplicatedDict if "path" in how else ReplicatedDict.connect)(**how) as d,
+        d.lock(f"a/held/{first}", ttl=30) as held,
+        d.register(f"b/programs/{first}", 0, ttl=30) as registration,
+        d.queue("a/ticks/").schedule("tick", None, every=2),
+        d.queue("a/ticks/").worker(lambda job: d.stream("b/ticks/", keep=10).append(job.number)),
+        d.watch(prefix="b/programs/", resync=True) as watch,
+        asyncio.Runner() as loop,
+    ):
+        for turn, _ in enumerate(sys.stdin):
+            for use in uses:
+                if turn % 2:
+                    loop.run(use(d.aio, next(numbers)))
+                else:
+                    blocking(use(d, next(numbers)))
+            d.set(f"a/expiring/{next(numbers)}", bytes(20_000), ttl=1, fence=held)
+            registration.update([turn, bytes(5000)])
+            while watch.next(0):
+                pass
+            sys._clear_type_cache()  # it keeps thousands of attribute names alive
+            gc.collect()
+            if not turn:
+                gc.freeze()  # makes the later collections cheap
+            print(sys.getallocatedblocks(), flush=True)
+
+
+if __name__ == "__main__":
+    main(*json.loads(sys.argv[1]))
