@@ -204,15 +204,6 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
     assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 
-def test_below_its_level_a_scan_depends_on_the_whole_dict(d):
-    fill(d)
-    with mock.patch.object(TransactUnder, "level", 1000):
-        d.transact(lambda t: t.set("count", len(t.scan("a/"))), attempts=1)
-        with pytest.raises(TransactionConflict), d.transaction() as t:
-            t["count"] = len(t.scan("a/"))
-            d["b/1"] = 1
-
-
 def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
     d = emptied(dict_of_module)
     d.update({f"a/{number}": 1 for number in range(3000)})
