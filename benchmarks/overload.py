@@ -1,6 +1,6 @@
 """Offers three nodes more writes than they can take, and prints what becomes of the writes, beside etcd's figures.
 
-    python -m benchmarks.overload [--factors 0.5 1 2 10] [--ways submit coroutines programs etcd]
+    python -m benchmarks.overload [--factors 1 2 10] [--ways submit coroutines programs etcd]
 
 One machine can't offer ten times what its own nodes can take. So the nodes run for only a tenth of the time, as under a
 container's CPU limit. The capacity is what they confirm with 256 writes in flight. Meanwhile a quiet program writes
@@ -18,7 +18,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing import get_context
 from pathlib import Path
 from time import monotonic, sleep
@@ -27,7 +27,7 @@ from typing import Any
 from benchmarks import etcd
 from benchmarks.processes import ROOT
 from benchmarks.systems import Cluster, EtcdMember, cluster
-from replidict import NotCommitted, ReplicatedDict
+from replidict import LockLost, NotCommitted, ReplicatedDict
 
 WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd"}
 VALUE, IN_FLIGHT, CONNECTIONS = os.urandom(4000), 256, 20
@@ -134,11 +134,13 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
         status = leader.client.call("status")
         address = leader.endpoint if isinstance(leader, EtcdMember) else status["address"]
         quiet = connect(way, address, stack)
-        held = None if way == "etcd" else stack.enter_context(quiet.lock("quiet", ttl=3))
         pool = stack.enter_context(ProcessPoolExecutor(1, get_context("spawn")))
+        pool.submit(flood, way, address, None).result()  # a new node is faster, until it has to clean up its log
         with throttled(nodes):
             capacity = pool.submit(flood, way, address, None).result()["confirmed"]
-        for factor in factors:
+        for number, factor in enumerate(factors):
+            stack.enter_context(suppress(LockLost))  # the table reports it
+            held = None if way == "etcd" else stack.enter_context(quiet.lock(f"quiet {number}", ttl=3))
             with throttled(nodes):
                 running, outcomes = pool.submit(flood, way, address, factor * capacity), []
                 while not running.done():
@@ -163,7 +165,9 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--factors", type=float, nargs="+", default=[0.5, 1, 2, 10], help="multiples of the capacity")
+    parser.add_argument(
+        "--factors", type=float, nargs="+", default=[1, 2, 10], help="of the capacity; 0 measures it again"
+    )
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the nodes keep their files meanwhile")
     arguments = parser.parse_args()
