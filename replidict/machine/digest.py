@@ -78,9 +78,9 @@ def digest_of(rows: int, revision: int, next_position: int) -> bytes:
 class StateDigest:
     """The sum of the hashes of all rows of a state machine."""
 
-    def __init__(self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}) -> None:
-        """The state's named rows must then be passed through `add_system_rows`."""
-        self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
+    def __init__(self, sessions: Mapping[int, Session] = {}) -> None:
+        """The state's other rows must then be passed through `add_keys` and `add_system_rows`."""
+        self._keys = 0
         self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
         self._deleted: list[Item] = []  # the removed items that `_keys` still includes
         # session hashes included in `_others`, by session number
@@ -90,6 +90,14 @@ class StateDigest:
         self._system_rows_before: dict[str, bytes | None] = {}
         self._system_rows_after: dict[str, bytes | None] = {}
         self._bytes = 0
+
+    def add_keys(self, rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[tuple[int, bytes, bytes, int]]:
+        """Hash the rows of the keys of a state that is being loaded, and yield them."""
+        total = 0
+        for row in rows:
+            total += row_hash(*row)
+            yield row
+        self._keys += total
 
     def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
         """Hash the named rows of a state that is being loaded, and yield them."""

@@ -84,9 +84,9 @@ class LoadedState:
         What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
         """
         self.index, self.revision, self.next_position = index, revision, next_position
-        self.items = items_of(rows, make_item, replaces.items if replaces else {})
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
-        self.hashes = StateDigest(self.items.values(), self.sessions)
+        self.hashes = StateDigest(self.sessions)
+        self.items = items_of(self.hashes.add_keys(rows), make_item, replaces.items if replaces else {})
         self.deadlines = deadlines = LoadedDeadlines()
         known = replaces.coordination.leases.expiring if replaces else {}
         self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))

@@ -65,7 +65,8 @@ def digest_with(
     system_rows: Mapping[str, bytes] = {"token": b"\x01"},
     counters: tuple[int, int] = (7, 4),
 ) -> bytes:
-    state = StateDigest(items, sessions)
+    state, rows = StateDigest(sessions), [(item.position, item.key, item.value, item.revision) for item in items]
+    assert [*state.add_keys(rows)] == rows
     assert dict(state.add_system_rows(system_rows.items())) == system_rows
     return digest_of(state.settle(), *counters)
 
