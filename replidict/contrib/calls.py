@@ -70,7 +70,7 @@ def _reword(error: Exception, opener: Opener) -> None:
             each.args = (redacted(str(each)),)
         each = each.__cause__
     if isinstance(error, AccessDenied) and " may not " in str(error):
-        error.args = (f"{error}: this adapter needs write access to {' and '.join(opener.writes)}",)
+        error.args = (f"{error}: this adapter needs write access to {' and '.join(opener.needed_prefixes(error))}",)
 
 
 class ErrorsWithoutKeys:

@@ -195,7 +195,7 @@ class TimedEntries:
         self._dated = DatedWrites(d, timeout)
 
     @property
-    def _is_below_level_6(self) -> bool:
+    def is_below_level_6(self) -> bool:
         """False while that is not known yet, because a token may have no right to second keys."""
         return self._dated.knows_level and not self._dated.are_supported
 
@@ -211,7 +211,7 @@ class TimedEntries:
     def read(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
         """Read entries (rule 4). Pass `second_keys=False` for keys that were never given a deadline."""
         wanted = [*dict.fromkeys(keys)]
-        pairs = self._paired(wanted) if second_keys and self._is_below_level_6 else {}
+        pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
         found = self._lookup(linearizable).keys([*pairs.values(), *wanted])
         if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
             found = _without(found, pairs) | self._lookup().keys([*pairs.values(), *pairs])
@@ -220,7 +220,7 @@ class TimedEntries:
     async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
         """See `read`."""
         wanted = [*dict.fromkeys(keys)]
-        pairs = self._paired(wanted) if second_keys and self._is_below_level_6 else {}
+        pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
         found = await self._lookup(linearizable).akeys([*pairs.values(), *wanted])
         if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
             found = _without(found, pairs) | await self._lookup().akeys([*pairs.values(), *pairs])
@@ -274,7 +274,7 @@ class TimedEntries:
     def second_keys_to_delete(self, keys: Iterable[str]) -> list[str]:
         """Return the second keys to remove with these entries. From level 6 on, a token may have no right to them, so
         the old ones are left to expire."""
-        return [*map(self.deadline_key, keys)] if self._is_below_level_6 else []
+        return [*map(self.deadline_key, keys)] if self.is_below_level_6 else []
 
     def with_deadline_keys(self, keys: Iterable[str]) -> list[str]:
         """Return the keys that `delete_many` of the dict must remove for these entries."""

@@ -27,7 +27,7 @@ from typing import Any
 
 from replidict import AccessDenied, ReadTimeout, ReplicatedDict, ReplidictError
 from replidict.api.for_adapters import has_failed, prefixes_to_copy, seconds_of, with_timeout
-from replidict.contrib.entries import copy_for, prefixes_of
+from replidict.contrib.entries import DEADLINES, TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
 from replidict.runtime.paths import expand_home
@@ -258,10 +258,10 @@ def _close_replaced(timer: threading.Timer) -> None:
 
 class Opener:
     """Provides an adapter's dict. `source` is that dict, or the result of `completed`. `writes` are the prefixes that
-    a token needs for the adapter."""
+    a token may need for the adapter: its own, and then that of its second keys."""
 
     def __init__(self, source: ReplicatedDict[str, Any] | Source, writes: list[str]) -> None:
-        self._source, self.writes = source, writes
+        self._source, self._writes = source, writes
 
     def __call__(self) -> ReplicatedDict[str, Any]:
         """Return the dict. Opens it if it is not open."""
@@ -272,6 +272,12 @@ class Opener:
         """The dict, if an adapter has opened it and it still works."""
         shared = _opened.get(self._source.key) if isinstance(self._source, Source) else None
         return None if shared is None or shared.must_reopen else shared.d
+
+    def needed_prefixes(self, refusal: AccessDenied) -> list[str]:
+        """Return the prefixes to advise after a refusal. From level 6 on, only old entries have second keys."""
+        d = self.current if isinstance(self._source, Source) else self._source
+        has_second_keys = DEADLINES in str(refusal) or (d is not None and TimedEntries(d).is_below_level_6)
+        return self._writes if has_second_keys else self._writes[:1]
 
     @property
     def would_block(self) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import re
 import traceback
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -211,11 +212,22 @@ def test_no_session_id_is_shown(node, tmp_path, caplog):
         lambda key: ReplidictStorage(url).acquire_entry(key, 1, 60),
         lambda key: allowed.set(key, "text") and allowed.inc(key),
     ):  # fmt: skip
-        with pytest.raises((AccessDenied, TypeError), match=r"needs write access to \S+/ and|not a number") as caught:
+        with pytest.raises((AccessDenied, TypeError), match=r"needs write access to \S+/$|not a number") as caught:
             call(session)
         shown += traceback.format_exception(caught.value)
     wait_until(lambda: "refused: the token 'app' may not" in caplog.text, "the node has logged it")
     assert session[:6] not in "".join(shown) + caplog.text
+
+
+@pytest.mark.parametrize(("level", "granted"), [(5, "other/"), (5, "a/"), (6, "a/")])
+def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path, level, granted):
+    """That is at level 5, and for an entry that was stored then."""
+    with cluster(tmp_path, 1, secret=SECRET, options=replace(QUICK, max_feature_level=level), timeout=60) as (node,):
+        assert ReplidictCache(node, prefix="a/").set("old", 1, 0) and node.expire(next(iter(node)), 600)
+        cache = ReplidictCache(url_with(node, tmp_path, node.create_token("app", write=[granted])), prefix="a/")
+        with pytest.raises(AccessDenied, match=r"needs write access to a/ and replidict\.expires/a/$"):
+            cache.set("new", 1, 600) if level == 5 else cache.get("old")
+        close_all()
 
 
 def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
