@@ -20,7 +20,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -321,11 +321,14 @@ class SystemRows(Mapping[str, bytes]):
 
     def copy(self) -> dict[str, bytes]:
         """Return all rows."""
-        leases, rows = self._leases, self.encoded.copy()
-        for position, record in paced({**leases.expiring, **leases.orphans, **leases.replaced}.items()):
-            if record is not None:
-                rows[f"{DEADLINE_ROW}{position}"] = encode_deadline(record)
-        return rows
+        return dict(self.pairs())
+
+    def pairs(self) -> Iterator[tuple[str, bytes]]:
+        """Return all rows as they are now. Each deadline is encoded only when the iterator reaches it."""
+        leases = self._leases
+        records = [*filter(None, {**leases.expiring, **leases.orphans, **leases.replaced}.values())]
+        deadlines = ((f"{DEADLINE_ROW}{record.number}", encode_deadline(record)) for record in paced(records))
+        return chain(self.encoded.copy().items(), deadlines)
 
     @override
     def get(self, name: str, default: Any = None) -> Any:

@@ -41,7 +41,7 @@ from replidict.http.values import StoredValues
 from replidict.node.backups import Backups
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.server import attached_processes
-from replidict.server.attached_processes import AttachedProcesses
+from replidict.server.feeds.log_feed import LogFeed
 from replidict.storage.backup import Backup
 from replidict.transport import unix
 from replidict.transport.framing import frame
@@ -463,11 +463,11 @@ assert d.get("b", linearizable=True) == 2
 def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that attaches is sent the state only once, however much is written while it loads the state."""
     begun, loading, written = list[int](), threading.Event(), threading.Event()
-    begin, load = AttachedProcesses._begin_state, RemoteCopy._load
+    begin, load = LogFeed._begin_state, RemoteCopy._load
 
-    def begin_state(self: AttachedProcesses, process: Any) -> None:
+    def begin_state(self: LogFeed) -> None:
         begun.append(self._node.machine.applied_index)
-        begin(self, process)
+        begin(self)
 
     def load_slowly(self: RemoteCopy) -> None:
         loading.set()
@@ -481,7 +481,7 @@ def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     options = Options(durability="process", log_retain=10)
     with served(tmp_path / "d", options=options) as d, ThreadPoolExecutor(1) as pool:
         d["k"] = 1
-        monkeypatch.setattr(AttachedProcesses, "_begin_state", begin_state)
+        monkeypatch.setattr(LogFeed, "_begin_state", begin_state)
         monkeypatch.setattr(RemoteCopy, "_load", load_slowly)
         found = pool.submit(read)
         assert loading.wait(30)

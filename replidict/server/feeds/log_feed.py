@@ -13,7 +13,9 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
+import msgspec
 from typing_extensions import override
 
 from replidict.node.raft_node import RaftNode
@@ -26,6 +28,12 @@ from replidict.version import Release
 
 CHUNK_BYTES = 256 * 1024
 CATCH_UP = 4
+
+ROW_BYTES = 256
+"""What each row counts as, besides its key and value."""
+
+MAP_32 = b"\xdf"
+"""How MessagePack begins a map. Its length follows in four bytes, and then its keys and values."""
 
 
 class LogFeeds:
@@ -73,7 +81,7 @@ class LogFeed(Feed):
         """The index of the last entry sent to the process."""
         self.state_bytes = 0
         """The size of the rows of the state that was last sent."""
-        self._rows: Iterator[list[msg.Row]] | None = None  # the rest of the state, while that is being sent
+        self._state_steps: Iterator[bool] | None = None  # set while the state is being sent
         self._applied = 0
 
     @override
@@ -86,7 +94,7 @@ class LogFeed(Feed):
 
     @override
     def end(self) -> None:
-        self._rows = None
+        self._state_steps = None
         self._feeds.catching_up.pop(self, None)
 
     @override
@@ -102,17 +110,14 @@ class LogFeed(Feed):
         first. Returns whether everything was sent."""
         engine, connection = self._node.engine, self._connection
         applied = engine.state.last_applied
-        while self._rows is not None or self.sent < applied:
+        while self._state_steps is not None or self.sent < applied:
             if connection.full or connection.dead:
                 return False
-            if self._rows is not None:
-                rows = next(self._rows, [])
-                self.state_bytes += sum(map(_size_of, rows))
-                connection.send(msg.encode(msg.Rows(rows, last=not rows)))
-                if rows:
+            if self._state_steps is not None:
+                if next(self._state_steps, False):
                     engine.needs_full_step = True
                     return False
-                self._rows = None
+                self._state_steps = None
             elif self._release.level < engine.machine.level:  # the level has risen since the process was accepted
                 connection.send(msg.encode(msg.AttachRefused(too_old(self._release))))
                 self.sent = applied
@@ -130,12 +135,36 @@ class LogFeed(Feed):
     def _begin_state(self) -> None:
         machine, applied = self._node.machine, self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
-        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, machine.system_rows.copy())
-        self._connection.send(msg.encode(header))
+        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
         rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
-        self._rows = in_parts(rows, _size_of, CHUNK_BYTES)
+        self._state_steps = self._send_state(header, machine.system_rows.pairs(), rows)
         self.sent = self._feeds.catching_up[self] = applied
         self.state_bytes = 0
+
+    def _send_state(
+        self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]], rows: Iterator[msg.Row]
+    ) -> Iterator[bool]:
+        """Send a state, and yield True after each chunk of work (rule 2)."""
+        yield from self._send_header(header, system_rows)
+        for part in in_parts(rows, _size_of, CHUNK_BYTES):
+            self.state_bytes += sum(map(_size_of, part))
+            self._connection.send(msg.encode(msg.Rows(part, last=False)))
+            yield True
+        self._connection.send(msg.encode(msg.Rows([], last=True)))
+
+    def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
+        """Send the header with these rows. Each ttl has one, so they are encoded a chunk at a time."""
+        encoded, count = bytearray(), 0
+        for number, part in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
+            if number == 1:  # a process keeps waiting once it has a header, and the complete one replaces this one
+                self._connection.send(msg.encode(header))
+            if number:
+                self.state_bytes += CHUNK_BYTES
+                yield True
+            encoded += b"".join(map(msg.encode, chain.from_iterable(part)))
+            count += len(part)
+        kept = msgspec.Raw(MAP_32 + count.to_bytes(4) + encoded)
+        self._connection.send(msg.encode(msgspec.structs.replace(header, kept=kept)))
 
 
 def too_old(release: Release) -> str:
@@ -149,4 +178,4 @@ def too_old(release: Release) -> str:
 def _size_of(row: msg.Row) -> int:
     """Return the approximate size of a row in a message, in bytes."""
     _, key, value, _ = row
-    return 256 + len(key) + len(value)
+    return ROW_BYTES + len(key) + len(value)
