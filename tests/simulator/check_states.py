@@ -107,7 +107,7 @@ class StateChecks:
         assert isinstance(batch, cmd.Batch)
         for operation, result in zip(batch.operations, outcome.results, strict=False):
             marker = marker_of(operation)
-            if marker is None:
+            if marker is None or isinstance(operation, cmd.Dated):  # the values with a ttl are not unique
                 continue
             known = self.effects.get(marker)
             if known is None:

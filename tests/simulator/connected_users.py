@@ -174,10 +174,12 @@ class User:
 
     def _extend(self) -> None:
         """Give a copied key the longest ttl, which changes its deadline but not its revision."""
-        if keys := [item.key for item in self._copy.machine.items.values() if item.value == MORTAL]:
-            self._copy.proposals.submit(
-                Write(cmd.Expire(self._rng.choice(keys), milliseconds(max(TTLS))), 100, lambda: None)
-            )
+        if items := [item for item in self._copy.machine.items.values() if item.value == MORTAL]:
+            item = self._rng.choice(items)
+            operation = cmd.Expire(item.key, milliseconds(max(TTLS)))
+            if self._copy.wall_deadline_of(item):
+                operation = cmd.DatedExpire(item.key, operation.ttl_ms, int(self._cluster.loop.now * 1000))
+            self._copy.proposals.submit(Write(operation, 100, lambda: None))
 
     def _ask(self) -> None:
         """Make a plain read through the node, unless the last one is still under way (rule 3)."""
@@ -251,6 +253,8 @@ class User:
         for key, row in copy.machine.items.items():
             if copy.copies(key) and copy.deadline_of(row) != (due := state.coordination.leases.deadline(row.position)):
                 raise Violation("deadlines", f"{name} expects {key} to expire at {copy.deadline_of(row)}, not {due}")
+            if copy.copies(key) and copy.wall_deadline_of(row) != state.coordination.leases.wall_deadline(row.position):
+                raise Violation("deadlines", f"{name} has the wrong wall-clock deadline for {key}")
         for request in copy.locks._requests.values():
             standing = standing_in(state, request.number, request.name)
             expected = WAITING if standing.waits else OVER if standing.token is None else HELD

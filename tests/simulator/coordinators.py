@@ -5,7 +5,7 @@ Rules:
 1. Each process has at most one lock or request and one lease at a time, and gives them up after a while. It uses the
    package's own `LockRequests` and `HeldLeases`.
 2. Every key with a ttl is new, so it is clear when it must expire. Some keys are counters: a second increment with a
-   shorter ttl must not make them expire earlier.
+   shorter ttl must not make them expire earlier. From level 6 on, every other key also has a wall-clock deadline.
 3. At the end, all processes release everything. Soon after the longest ttl, nothing may be left.
 """
 
@@ -91,17 +91,26 @@ class Coordinator:
         key = f"ttl {self._machine.name} {self._machine.incarnation} {self._count}"
         ttl = self._rng.choice(TTLS)
         lease = self._lease
+        is_dated, now_ms = node.keeps_wall_deadlines and self._count % 2 == 0, milliseconds(self._loop.now)
+        expiring: cmd.Operation
         if lease is not None and lease.granted and self._rng.random() < 0.3:
             expiring = cmd.Expiring(cmd.Put(encode_key(key), encode("leased")), None, lease.id)
         elif self._count % 3 == 0:
             self._checks.promised(key, ttl)
             for each in (ttl, 0.1):
-                one = cmd.IncrementExpiring(encode_key(key), encode(1), encode(0), milliseconds(each))
+                fields = encode_key(key), encode(1), encode(0), milliseconds(each)
+                one = cmd.DatedIncrement(*fields, now_ms) if is_dated else cmd.IncrementExpiring(*fields)
                 node.proposals.submit(Write(one, 100, lambda: None))
             return
         else:
             self._checks.promised(key, ttl)
-            expiring = cmd.Expiring(cmd.Put(encode_key(key), MORTAL), milliseconds(ttl), None)
+            put, ttl_ms = cmd.Put(encode_key(key), MORTAL), milliseconds(ttl)
+            if not is_dated:
+                expiring = cmd.Expiring(put, ttl_ms, None)
+            elif self._count % 4:
+                expiring = cmd.DatedAdd(put.key, put.value, ttl_ms, now_ms)
+            else:
+                expiring = cmd.Transact([], [cmd.DatedPut(put, ttl_ms, None, now_ms + ttl_ms)])
         node.proposals.submit(Write(expiring, 100, lambda: None))
 
     def _ask(self, node: DictCopy) -> None:
