@@ -6,13 +6,16 @@ stay in the process that causes it.
 Rules:
 
 1. The size of batches follows their latency, like the window of a delay-based TCP. It grows while they are confirmed
-   within the target, and shrinks when they take longer.
+   within the target, and shrinks when they take longer. It grows faster while they take hardly longer than an empty
+   command, because a timeout may allow only a few round trips to a distant cluster.
 2. The target is `QUEUEING` plus the latency of a small batch, so that a distant cluster or a slow disk still gets
    large batches. A small batch may also be slow because of other programs, so the target exceeds `LONGEST_TARGET`
    only if no batch has ever been faster.
 3. A process is behind if a batch is confirmed while writes that did not fit into it are still queued. Only then are
    writes dropped, and errors blame overload. A failover or a stalled disk alone causes neither.
 4. Only batches that are confirmed while writes are queued are measured, so a write on its own pays nothing.
+5. Writes are dropped with time to spare only if later ones can take their place. A single burst is sent for as long as
+   it can be confirmed.
 """
 
 from __future__ import annotations
@@ -29,11 +32,18 @@ SMALL_BYTES = 4 * 1024
 STEP_BYTES = 1024
 """Added to each new size limit, so that competing processes end up with equal shares."""
 
+FASTEST_GROWTH, UNNOTICED = 8, QUEUEING / 4
+"""The largest factor by which batches grow, and the delay in seconds that such a jump may add to each (rule 1)."""
+
 SAMPLES = 9
 """The expected latency is the median of this many batches. A single stall delays less than half of them."""
 
 SPARE = 0.1
-"""The share of its timeout that a write must have left, besides twice the expected latency."""
+"""The share of its timeout that a write must have left, besides twice the expected latency. If the process has been
+behind for less than the timeout, as after an outage, it is this share of that time."""
+
+BARELY = 1.25
+"""A write of a single burst must have this many times the expected latency left (rule 5)."""
 
 
 class Congestion:
@@ -45,10 +55,12 @@ class Congestion:
         """The size limit of the next batch. A larger write is sent alone."""
         self.behind_until = -inf
         """The time until which the process counts as behind, unless another batch is confirmed first (rule 3)."""
+        self.round_trip = 0.0
+        """The latency of the command that opened the session, or of a later one that was faster."""
         self._base_latency = self._fastest = inf
         self._latencies = deque([0.0] * SAMPLES, SAMPLES)
-        self._needed = 0.0
-        self._sent_at = -inf
+        self._expected = 0.0
+        self._sent_at = self._behind_since = self._dropped_at = -inf
 
     def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float) -> None:
         """Learn from a batch that has just been confirmed. `queued_since` is when the oldest queued write was made."""
@@ -57,16 +69,30 @@ class Congestion:
             self._base_latency = latency
         self._fastest = min(self._fastest, latency)
         target = max(min(self._base_latency + QUEUEING, LONGEST_TARGET), self._fastest + QUEUEING)
-        fitting = min(int(size * min(target / latency, 2)) + STEP_BYTES, self._most_bytes)
+        self.round_trip = min(self.round_trip, latency)
+        growth = min(target / latency, 2)
+        if (delay := latency - self.round_trip) < UNNOTICED:
+            growth = max(growth, UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH))
+        fitting = min(int(size * growth) + STEP_BYTES, self._most_bytes)
         self.batch_bytes = max(self.batch_bytes, fitting) if latency <= target else min(self.batch_bytes, fitting)
         self._latencies.append(latency)
         if queued_since <= sent_at:
             self._sent_at = sent_at
-            self._needed = 2 * sorted(self._latencies)[SAMPLES // 2]
-            self.behind_until = now + self._needed + LONGEST_TARGET
+            if now >= self.behind_until:
+                self._behind_since = now
+            self._expected = sorted(self._latencies)[SAMPLES // 2]
+            self.behind_until = now + 2 * self._expected + LONGEST_TARGET
         else:
             self.behind_until = -inf
 
-    def is_too_late(self, since: float, timeout: float, now: float) -> bool:
-        """Whether a write that was queued at `since` has too little time left to be confirmed."""
-        return now < self.behind_until and since <= self._sent_at and since + (1 - SPARE) * timeout < now + self._needed
+    def drops(self, since: float, timeout: float, last_deadline: float, now: float) -> bool:
+        """Decide whether a write that was queued at `since` has too little time left to be sent. `last_deadline` is
+        when the newest queued write times out."""
+        if now >= self.behind_until or since > self._sent_at:
+            return False
+        needed = 2 * self._expected + SPARE * min(timeout, now - self._behind_since)
+        if last_deadline < now + needed + QUEUEING and self._dropped_at < self._behind_since:  # rule 5
+            needed = BARELY * self._expected
+        if is_late := since + timeout < now + needed:
+            self._dropped_at = now
+        return is_late

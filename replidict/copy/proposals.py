@@ -3,7 +3,8 @@
 Rules:
 
 1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs a
-   commit on every node, so another batch is sent only when at least as many writes are queued as are in flight.
+   commit on every node, so another batch is sent only when at least as many writes are queued as are in flight,
+   or when the last batch was full.
 2. A batch has a sequence number in this process's session. Until the batch is applied on this node, it is resent as is
    whenever the leader or the connection to the leader changes. The state machine applies it only once, and keeps the
    results.
@@ -22,7 +23,7 @@ Rules:
 9. A process closes its session when it ends, so that no node keeps its last results. If its request for a session
    was resent and has opened a second one, it closes that one at once.
 10. Under overload, batches are kept small enough to be confirmed quickly, and a queued write that has too little time
-    left is refused instead of sent (see `congestion`). No write is refused like this while nothing is in flight.
+    left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch.
 """
 
 from __future__ import annotations
@@ -195,6 +196,7 @@ class Proposals:
         self._leaving = count()
         self._in_flight: dict[int, _Batch] = {}
         self._congestion = Congestion(options.max_command_bytes)
+        self._was_full = False  # whether the last batch has left writes behind that didn't fit
         self._sequence = 0
         self._session: int | None = None
         self._nonce: bytes | None = None
@@ -357,7 +359,7 @@ class Proposals:
     def _may_add_batch(self) -> bool:
         """Whether another batch should join those in flight (rules 1 and 10)."""
         batches = self._in_flight.values()
-        if len(self._queue) < sum([len(batch.writes) for batch in batches]):
+        if not self._was_full and len(self._queue) < sum([len(batch.writes) for batch in batches]):
             return False
         return sum([batch.size for batch in batches]) < WINDOW * self._congestion.batch_bytes
 
@@ -383,7 +385,11 @@ class Proposals:
 
     def _shed(self, write: Write, now: float) -> bool:
         """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it has."""
-        if is_late := self._congestion.is_too_late(write.since, write.timeout, now):
+        try:
+            last = self._queue[-1]
+        except IndexError:
+            last = write
+        if is_late := self._congestion.drops(write.since, write.timeout, last.since + last.timeout, now):
             self._refuse([write], NotCommitted(SHED))
         return is_late
 
@@ -454,6 +460,7 @@ class Proposals:
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
         size = level = work = 0
+        self._was_full = False
         sheds = self._in_flight and self.is_overloaded
         while self._queue:
             try:
@@ -477,6 +484,7 @@ class Proposals:
                 work += its_work
             if too_new or (writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK)):
                 self._queue.appendleft(write)
+                self._was_full = not too_new
                 break
             write.sent = True
             if not write.abandoned:
@@ -546,7 +554,7 @@ class Proposals:
 
     def _on_session(self, session: int) -> None:
         if self._session is None:
-            del self._in_flight[0]
+            self._congestion.round_trip = self._consensus.clock() - self._in_flight.pop(0).sent_at
             self._session, self._sequence = session, 0
         else:  # rule 9
             with suppress(ReplidictError):  # raised if the node has stopped

@@ -45,6 +45,14 @@ def offer(cluster, copy, outcomes, timeout=TIMEOUT):
     copy.proposals.submit(write)
 
 
+def burst(cluster, copy, writes):
+    """Make the writes at once, and return the list that gets their outcomes."""
+    outcomes = []
+    for _ in range(writes):
+        offer(cluster, copy, outcomes)
+    return outcomes
+
+
 def flood(cluster, copies, factor, seconds, outcomes):
     for _ in range(10 * seconds):
         for number in range(factor * CAPACITY // 10):
@@ -96,11 +104,13 @@ def test_a_stall_is_no_overload():
         flood(cluster, [leader.node], 1, 1, outcomes)
         for each in followers:
             each.pause()
+        first = burst(cluster, leader.node, 200)
+        wait(cluster, 0.6)
         flood(cluster, [leader.node], 1, 4, outcomes)
         for each in followers:
             each.resume()
         wait(cluster, TIMEOUT)
-        assert outcomes == [None] * 5 * CAPACITY
+        assert first + outcomes == [None] * (200 + 5 * CAPACITY)
 
 
 def test_a_distant_cluster_gets_large_batches():
@@ -112,3 +122,24 @@ def test_a_distant_cluster_gets_large_batches():
         flood(cluster, [program.copy], 3, 5, outcomes)
         wait(cluster, TIMEOUT)
         assert outcomes == [None] * 15 * CAPACITY
+
+
+@pytest.mark.parametrize(("round_trip", "writes"), [(0.7, 500), (1.2, 50)])
+def test_the_first_burst_to_a_distant_cluster_is_confirmed(round_trip, writes):
+    """Batches reach their size within the few round trips that the timeout allows."""
+    with new_cluster(1, 3, Options()) as cluster:
+        listeners, leader, _ = started(cluster)
+        program = connected(listeners, leader.address, copy=())
+        cluster.network.slow[program.name, leader.address] = round_trip
+        outcomes = burst(cluster, program.copy, writes)
+        wait(cluster, TIMEOUT)
+        assert outcomes == [None] * writes
+
+
+@pytest.mark.parametrize("writes", [450, 1000])
+def test_a_burst_may_use_nearly_all_of_its_timeout(writes):
+    """No later write would gain from dropping it early. What doesn't fit is still refused unsent."""
+    with limited() as (cluster, _, leader):
+        outcomes = burst(cluster, leader.node, writes)
+        wait(cluster, TIMEOUT + 1)
+        assert outcomes.count(None) >= 450 and OutcomeUnknown not in map(type, outcomes)
