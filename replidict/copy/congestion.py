@@ -9,7 +9,7 @@ Rules:
    within the target, and shrinks when they take longer. It grows faster while they take hardly longer than an empty
    command, because a timeout may allow only a few round trips to a distant cluster.
 2. The target is `QUEUEING` plus the latency of a small batch, so that a distant cluster or a slow disk still gets
-   large batches. A small batch may also be slow because of other programs, so the target exceeds `LONGEST_TARGET`
+   large batches. A small batch may also be slow because of other programs, so the target exceeds its limit
    only if no batch has ever been faster.
 3. A process is behind if a batch is confirmed while writes that did not fit into it are still queued. Only then are
    writes dropped, and errors blame overload. A failover or a stalled disk alone causes neither.
@@ -25,6 +25,9 @@ from math import inf
 
 QUEUEING, LONGEST_TARGET = 0.2, 1.0
 """How long batches should wait in the cluster at most, and the limit of the target (rule 2), in seconds."""
+
+PATIENT = 10.0
+"""From this timeout on, the limit of the target is twice as long, for a cluster or a network that has become slow."""
 
 SMALL_BYTES = 4 * 1024
 """The size up to which a batch is small (rule 2). A process begins with such batches."""
@@ -62,19 +65,25 @@ class Congestion:
         self._expected = 0.0
         self._sent_at = self._behind_since = self._dropped_at = -inf
 
-    def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float) -> None:
-        """Learn from a batch that has just been confirmed. `queued_since` is when the oldest queued write was made."""
+    def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float, timeout: float) -> None:
+        """Learn from a batch that has just been confirmed. `queued_since` is when the oldest queued write was made,
+        and `timeout` is how long the queued writes may take."""
         latency = max(now - sent_at, 1e-6)
         if latency < self._base_latency or size <= SMALL_BYTES or writes == 1:
             self._base_latency = latency
         self._fastest = min(self._fastest, latency)
-        target = max(min(self._base_latency + QUEUEING, LONGEST_TARGET), self._fastest + QUEUEING)
+        longest = LONGEST_TARGET * (2 if timeout >= PATIENT else 1)
+        target = max(min(self._base_latency + QUEUEING, longest), self._fastest + QUEUEING)
         self.round_trip = min(self.round_trip, latency)
         growth = min(target / latency, 2)
         if (delay := latency - self.round_trip) < UNNOTICED:
             growth = max(growth, UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH))
         fitting = min(int(size * growth) + STEP_BYTES, self._most_bytes)
-        self.batch_bytes = max(self.batch_bytes, fitting) if latency <= target else min(self.batch_bytes, fitting)
+        if latency > target:
+            self.batch_bytes = min(self.batch_bytes, fitting)
+        else:  # steps that are smaller than a write must add up
+            added_up = min(self.batch_bytes + fitting - size, 2 * size + STEP_BYTES, self._most_bytes)
+            self.batch_bytes = max(self.batch_bytes, fitting, added_up)
         self._latencies.append(latency)
         if queued_since <= sent_at:
             self._sent_at = sent_at

@@ -370,7 +370,8 @@ class Proposals:
             since = queue[0].since
             if len(queue) > 1:  # a renewal may have overtaken the oldest write
                 since = min(since, queue[1].since)
-            self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since)
+            timeout = min(queue[0].timeout, queue[-1].timeout)
+            self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since, timeout)
             if now < self._congestion.behind_until:
                 self._shed_oldest(now)
 

@@ -143,3 +143,18 @@ def test_a_burst_may_use_nearly_all_of_its_timeout(writes):
         outcomes = burst(cluster, leader.node, writes)
         wait(cluster, TIMEOUT + 1)
         assert outcomes.count(None) >= 450 and OutcomeUnknown not in map(type, outcomes)
+
+
+@pytest.mark.parametrize("round_trip", [0.9, 1.3])
+def test_a_cluster_that_becomes_slow_keeps_its_throughput(round_trip):
+    """Batches grow again, even in steps that are smaller than one write."""
+    with new_cluster(1, 3, Options()) as cluster:
+        listeners, leader, _ = started(cluster)
+        program, outcomes = connected(listeners, leader.address, copy=()), []
+        flood(cluster, [program.copy], 3, 1, [])
+        cluster.network.slow[program.name, leader.address] = round_trip
+        for _ in range(750):
+            offer(cluster, program.copy, outcomes, timeout=10)
+            wait(cluster, 0.02)
+        wait(cluster, 10)
+        assert outcomes == [None] * 750
