@@ -15,13 +15,14 @@ BY_SEEDS = [mutant for mutant in MUTANTS.values() if mutant.scenario is None]
 FOUND_BY = {
     "acknowledge-what-was-verified": 6, "apply-a-batch-once": 2, "change-in-a-term-of-ones-own": 1,
     "check-a-snapshot": 9, "commit-only-what-was-verified": 6, "delete-only-from-a-conflict": 1,
-    "fences-are-compared": 2, "forget-the-clock-of-a-last-life": 3, "fresh-by-own-term-only": 2, "granted-to-one": 1,
-    "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1,
-    "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 2,
+    "fences-are-compared": 6, "forget-the-clock-of-a-last-life": 3, "fresh-by-own-term-only": 2, "granted-to-one": 1,
+    "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1, "keys-before-answers": 1,
+    "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 1,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
-    "refuse-before-it-is-proposed": 4, "remember-what-was-dropped": 2, "send-again-what-may-be-lost": 1,
-    "state-and-index-in-one-transaction": 3, "wait-for-the-read-index": 4,
-    "resumed-copies-get-new-deadlines": 2, "who-gives-up-gives-back": 1,
+    "queries-wait-for-the-read-index": 1, "refuse-before-it-is-proposed": 8, "remember-what-was-dropped": 2,
+    "resumed-copies-follow-their-leases": 1, "resumed-copies-get-new-deadlines": 1, "send-again-what-may-be-lost": 1,
+    "state-and-index-in-one-transaction": 3, "votes-of-this-election-only": 1, "who-gives-up-gives-back": 1,
+    "who-is-gone-leaves-the-line": 2,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
