@@ -104,7 +104,8 @@ async def cancel_everywhere(
         assert outcome is None if over else isinstance(outcome, asyncio.CancelledError)
         assert asyncio.all_tasks() == {asyncio.current_task()}
         await until(lambda: is_clean() and threading.active_count() <= threads, "nothing is left")
-        assert len(os.listdir("/dev/fd")) == files
+        # The node opens files for a moment, for instance to read its memory use.
+        await until(lambda: len(os.listdir("/dev/fd")) <= files, "no file is left open")
         if not over:
             number += 1
         elif number > least:  # otherwise some answers came before they were waited for, so run it again

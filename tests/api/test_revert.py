@@ -151,7 +151,8 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
 
         monkeypatch.setattr("replidict.operations.revert.asking", slowly)
         later = SimpleNamespace(now=lambda: waiter.copy.cluster_clock.now() + sum(passed))
-        return plan.compare(SimpleNamespace(copy=SimpleNamespace(cluster_clock=later)), seconds)
+        copy = SimpleNamespace(cluster_clock=later, keeps_wall_deadlines=waiter.copy.keeps_wall_deadlines)
+        return plan.compare(SimpleNamespace(copy=copy), seconds)
 
     assert core_of(d).run(compare, 60) == (0, 0, 0)
 
