@@ -139,7 +139,7 @@ def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path
     plain.set_many({str(number): number for number in range(400)})
     with ReplicatedDict[str, Any](tmp_path, share=True, options=QUICK) as d:
         d["settings"] = "kept"
-        assert len(d) == 2 * 400 + 1  # each entry has a deadline
+        assert len(d) == 400 + 1
         plain.clear()
         d.barrier()
         assert d == {"settings": "kept"}
