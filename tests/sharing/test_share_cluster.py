@@ -108,7 +108,8 @@ def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
         forwarding.send = send  # type: ignore[method-assign]
         # The leader keeps sending heartbeats, or a slow machine might elect another one before the connection is full.
         with standing_still(leader, meanwhile=node_of(leader).engine.replication.send):
-            waiting = [d.submit(number, "x" * MIB) for d in crowd for number in range(4)]
+            # One large write each, because a process holds further ones back until its first is confirmed.
+            waiting = [d.submit("large", "x" * (4 * MIB - 100)) for d in crowd]
             assert full.wait(LONG)
         for each in waiting:
             assert each.result(LONG) > 0
