@@ -65,7 +65,7 @@ simulate: $(READY)
 docs: $(VENV)/.group-docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	! grep -rlE '<(script|link|img|iframe)[^>]* (src|href)="?(https?:)?//' site --include='*.html'  # nothing from elsewhere
-	! grep -lE 'Unpicklable|Internals|DictCore' site/reference/*.html  # no internal classes
+	! grep -lE 'Unpicklable|Internals|DictCore' site/reference/api/*.html  # no internal classes
 
 # The tests of Django and others, for those of `replidict.contrib`; without them some tests are skipped.
 foreign-suites: $(READY)

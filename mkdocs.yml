@@ -35,60 +35,60 @@ nav:
   - Home: index.md
   - Get started:
       - tutorial.md
-      - setups.md
-      - fastapi.md
-      - examples.md
-      - demo.md
-      - coming-from.md
+      - guides/setups.md
+      - guides/fastapi.md
+      - guides/examples.md
+      - guides/demo.md
+      - guides/coming-from.md
   - Use:
-      - reading-and-writing.md
-      - types.md
-      - watching.md
-      - queues.md
-      - schedules.md
-      - coordination.md
-      - asyncio.md
-      - Several processes: processes.md
-      - Connect from another machine: connect.md
-      - Codecs: codecs.md
-      - busy-programs.md
-      - errors.md
-      - logging.md
-      - testing.md
+      - guides/reading-and-writing.md
+      - guides/types.md
+      - guides/watching.md
+      - guides/queues.md
+      - guides/schedules.md
+      - guides/coordination.md
+      - guides/asyncio.md
+      - Several processes: guides/processes.md
+      - Connect from another machine: guides/connect.md
+      - Codecs: guides/codecs.md
+      - guides/busy-programs.md
+      - guides/errors.md
+      - operations/logging.md
+      - guides/testing.md
   - Integrate:
-      - Integrations: integrations.md
-      - Flask and cachelib: cachelib.md
-      - Rate limits: rate-limits.md
-      - FastMCP: fastmcp.md
+      - Integrations: guides/integrations.md
+      - Flask and cachelib: guides/cachelib.md
+      - Rate limits: guides/rate-limits.md
+      - FastMCP: guides/fastmcp.md
       - Celery beat: celery.md
-      - PostgreSQL and Patroni: patroni.md
-      - http.md
+      - PostgreSQL and Patroni: guides/patroni.md
+      - reference/http.md
   - Operate:
-      - operations.md
-      - upgrading.md
-      - The command: command.md
-      - Discovery: discovery.md
-      - members.md
-      - backup.md
-      - security.md
-      - options.md
-      - Containers: containers.md
+      - operations/runbook.md
+      - operations/upgrading.md
+      - The command: reference/command.md
+      - Discovery: operations/discovery.md
+      - operations/members.md
+      - operations/backup.md
+      - operations/security.md
+      - reference/options.md
+      - Containers: operations/containers.md
   - Reference:
-      - replidict: reference/replidict.md
-      - Errors: reference/errors.md
-      - replidict.aio: reference/aio.md
-      - replidict.testing: reference/testing.md
-      - replidict.http: reference/http.md
-      - replidict.contrib: reference/contrib.md
+      - replidict: reference/api/replidict.md
+      - Errors: reference/api/errors.md
+      - replidict.aio: reference/api/aio.md
+      - replidict.testing: reference/api/testing.md
+      - replidict.http: reference/api/http.md
+      - replidict.contrib: reference/api/contrib.md
   - Understand:
-      - limits.md
-      - scale.md
+      - reference/limits.md
+      - operations/scale.md
       - How it works: design.md
-      - Performance: performance.md
-      - benchmarks.md
-      - simulation.md
-      - chaos-tests.md
-      - glossary.md
+      - Performance: guides/performance.md
+      - reference/benchmarks.md
+      - internals/simulation.md
+      - internals/chaos-tests.md
+      - reference/glossary.md
 
 plugins:
   - search

@@ -1,4 +1,4 @@
 """Measures what replidict costs, compared with other systems in the same run: `python -m benchmarks --list`.
 
-docs/benchmarks.md describes the method, and how to publish new figures.
+docs/reference/benchmarks.md describes the method, and how to publish new figures.
 """

@@ -29,10 +29,14 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="say what there is, and stop")
     parser.add_argument("--quick", action="store_true", help="a short smoke run, whose figures mean little")
     parser.add_argument("--runs", type=int, default=None, help="rounds to take the medians of (default 3; quick: 1)")
-    parser.add_argument("--publish", action="store_true", help="update the saved results and docs/benchmarks.md")
+    parser.add_argument(
+        "--publish", action="store_true", help="update the saved results and docs/reference/benchmarks.md"
+    )
     parser.add_argument("--render", action="store_true", help="measure nothing: use the saved results")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the figures; other benchmarks in FILE are kept")
-    parser.add_argument("--markdown", type=Path, metavar="FILE", help="write docs/benchmarks.md with these figures")
+    parser.add_argument(
+        "--markdown", type=Path, metavar="FILE", help="write docs/reference/benchmarks.md with these figures"
+    )
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the writes (.svg or .png; needs matplotlib)")
     parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a peer")
     parser.add_argument("--directory", type=Path, help="where the nodes keep their files (default: a temporary one)")

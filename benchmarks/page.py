@@ -1,4 +1,4 @@
-"""Fills the tables of docs/benchmarks.md with saved results.
+"""Fills the tables of docs/reference/benchmarks.md with saved results.
 
 The text of the page is written by hand. Whatever stands between `<!-- table: NAME -->` and `<!-- end -->` is replaced
 by the table that `tables.toml` defines under that name. The name `machine` stands for the hardware and the software.
@@ -14,8 +14,8 @@ from typing import Any
 from benchmarks.processes import ROOT
 from benchmarks.results import Saved
 
-PAGE = ROOT / "docs" / "benchmarks.md"
-PICTURE = ROOT / "docs" / "benchmarks.svg"
+PAGE = ROOT / "docs/reference/benchmarks.md"
+PICTURE = ROOT / "docs/reference/benchmarks.svg"
 RESULTS = ROOT / "benchmarks" / "results.json"
 TABLES: dict[str, dict[str, Any]] = tomllib.loads((ROOT / "benchmarks" / "tables.toml").read_text(encoding="utf-8"))
 

@@ -1,5 +1,5 @@
 # Three nodes of replidict with TLS between them, each a container: podman compose -f deploy/compose.yaml up
-# On one machine this is for trying it out; docs/containers.md says what differs on three.
+# On one machine this is for trying it out; docs/operations/containers.md says what differs on three.
 name: replidict
 
 x-node: &node

@@ -1,5 +1,5 @@
 # Three nodes of replidict on Kubernetes, with TLS between them: kubectl apply -f deploy/kubernetes.yaml
-# docs/containers.md says what it needs before: the image, and the secret.
+# docs/operations/containers.md says what it needs before: the image, and the secret.
 apiVersion: v1
 kind: Service
 metadata:

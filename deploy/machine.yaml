@@ -1,5 +1,5 @@
 # One node of three, each on a machine of its own: NAME=db-a podman compose -f deploy/machine.yaml up --detach
-# The same file does for all of them, with the machine's name as NAME. docs/containers.md says what they need before.
+# The same file does for all of them, with the machine's name as NAME. docs/operations/containers.md says what they need before.
 name: replidict
 
 services:

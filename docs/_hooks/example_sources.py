@@ -5,7 +5,7 @@ The link works in a clone and on a code forge. The site does not contain the fil
 
 import re
 
-LINK = re.compile(r"^\[(examples/\w+\.py)\]\(\.\./\1\)$", re.MULTILINE)
+LINK = re.compile(r"^\[(examples/\w+\.py)\]\(\.\./\.\./\1\)$", re.MULTILINE)
 SOURCE = r"""??? example "\1"
 
     ```python

@@ -142,7 +142,7 @@ def _route(path: str) -> str:
 
 # -- app --------------------------------------------------------------------------------------------------------------
 #
-# The endpoints. docs/http.md describes them for users.
+# The endpoints. docs/reference/http.md describes them for users.
 #
 # Rules:
 #

@@ -1,5 +1,5 @@
-"""Runs each server of docs/processes.md under load, while a worker is killed every second. Some servers also recycle
-their workers. At the end the server is stopped while the load continues.
+"""Runs each server of docs/guides/processes.md under load, while a worker is killed every second. Some servers also
+recycle their workers. At the end the server is stopped while the load continues.
 
 It is a violation if the application answers a request with an error of the dict. The violations of
 `tests.chaos.workers` count, too.

@@ -1,6 +1,6 @@
 """Commands that talk to running nodes: their effects, output and exit status. The nodes run in the tests' process.
 
-`test_console_examples.py` runs the examples of ordinary use in docs/command.md.
+`test_console_examples.py` runs the examples of ordinary use in docs/reference/command.md.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.Log
 
 def test_each_example_knows_the_storage() -> None:
     """Each example on the page imports the module that registers the storage, so it can be copied by itself."""
-    page = (Path(__file__).parents[2] / "docs" / "rate-limits.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guides/rate-limits.md").read_text()
     examples = [each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "replidict:" in each]
     assert len(examples) == 3 and all("import replidict.contrib.limits" in each for each in examples)
 

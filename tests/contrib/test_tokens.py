@@ -31,7 +31,7 @@ from replidict.contrib.patroni_config import Section
 from tests.support.clusters import QUICK, cluster, wait_until
 from tests.support.wire import SECRET
 
-PAGE = Path(__file__).parents[2] / "docs" / "integrations.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/integrations.md"
 
 KEYS = ["key", *("k" * (QUICK.max_key_bytes - less) for less in (0, 30))]
 """The second one is too long for the dict. The third one fits, but the key of its deadline doesn't."""

@@ -1,6 +1,6 @@
 """Runs the console blocks of a page, in order and in one shell, and compares the output with the page.
 
-`python -m tests.docs.console docs/command.md` writes the output into the page.
+`python -m tests.docs.console docs/reference/command.md` writes the output into the page.
 
 In a block, lines that begin with "$ " are commands, which a backslash continues on the next line. The lines after a
 command are its output. Free ports take the place of those on the page. Of what differs from run to run (ids, times,

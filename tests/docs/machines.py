@@ -1,4 +1,5 @@
-"""The scenario of docs/containers.md: three machines, each with a node in a container whose ports are published.
+"""The scenario of docs/operations/containers.md: three machines, each with a node in a container whose ports are
+published.
 
 `test_deploy` runs `python -m tests.docs.machines DIRECTORY` in new network, mount, process and host name namespaces.
 So all traffic stays there, and everything disappears with them. A machine is a network namespace on a bridge. Its

@@ -27,7 +27,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
-    """A run writes the JSON, tables and Markdown that docs/benchmarks.md is made from, and leaves no files behind."""
+    """A run writes the JSON, tables and Markdown that docs/reference/benchmarks.md is made from, and leaves no files
+    behind."""
     files = tmp_path / "files"
     files.mkdir()
     command = [sys.executable, "-m", "benchmarks", "--quick", "floor", "writes", "anatomy", "reads"]
@@ -203,7 +204,8 @@ def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_the_page_shows_the_saved_results() -> None:
-    """docs/benchmarks.md has every table once, with the saved figures, and covers the benchmarks of a default run."""
+    """docs/reference/benchmarks.md has every table once, with the saved figures, and covers the benchmarks of a default
+    run."""
     text, saved = page.PAGE.read_text(), load(page.RESULTS)
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])

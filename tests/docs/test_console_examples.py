@@ -20,7 +20,7 @@ from tests.support.serving import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGES = ["docs/command.md", "docs/http.md", "docs/operations.md"]
+PAGES = ["docs/reference/command.md", "docs/reference/http.md", "docs/operations/runbook.md"]
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -39,16 +39,16 @@ def test_the_readme_can_be_pasted(tmp_path: Path) -> None:
 
 
 def test_every_command_is_documented() -> None:
-    """docs/command.md has an example for every subcommand, and explains every exit status."""
-    page = (ROOT / "docs" / "command.md").read_text()
+    """docs/reference/command.md has an example for every subcommand, and explains every exit status."""
+    page = (ROOT / "docs/reference/command.md").read_text()
     commands = " ".join(step.command for step in steps_of(page))
     assert [name for name in main.commands if not re.search(rf"replidict {name}\b", commands)] == []
     assert re.findall(r"^\| (\d) \|", page, re.MULTILINE) == [str(status) for status in range(9)]
 
 
 def test_all_of_http_is_documented() -> None:
-    """docs/http.md describes every path and parameter, and every type of error with its status and title."""
-    page = (ROOT / "docs" / "http.md").read_text()
+    """docs/reference/http.md describes every path and parameter, and every type of error with its status and title."""
+    page = (ROOT / "docs/reference/http.md").read_text()
     for name, (status, title) in PROBLEMS.items():
         assert f"| `{name}` | {status} | {title} |" in page
     assert {f"`{route}`" for route in ROUTES} - set(re.findall(r"`/\w*`", page)) == set()

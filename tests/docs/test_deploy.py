@@ -1,4 +1,5 @@
-"""The files in deploy/, which docs/containers.md describes. The containers' commands run as processes on loopback."""
+"""The files in deploy/, which docs/operations/containers.md describes. The containers' commands run as processes on
+loopback."""
 
 from __future__ import annotations
 
@@ -253,7 +254,7 @@ def test_pods_know_each_other() -> None:
     assert [*selected, budget["selector"]["matchLabels"], nodes["selector"]["matchLabels"]] == [labels] * 4
     assert budget["maxUnavailable"] * 2 < nodes["replicas"]
     assert f"useradd --uid {pod['securityContext']['runAsUser']} " in (DEPLOY / "Containerfile").read_text()
-    page = (ROOT / "docs" / "containers.md").read_text()
+    page = (ROOT / "docs/operations/containers.md").read_text()
     assert f"deploy/secrets.sh secrets {' '.join(f'{name}.{service}' for name in names)}\n" in page
 
 

@@ -25,7 +25,7 @@ from tests.support.pages import python_blocks
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
 
 
 def run_examples(text: str, name: str) -> None:
@@ -103,7 +103,7 @@ def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
 
 def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path) -> None:
     """The test only changes the schedule from every night to every second."""
-    program = programs((ROOT / "docs" / "schedules.md").read_text())[0].replace("0 3 * * *", "* * * * * *")
+    program = programs((ROOT / "docs/guides/schedules.md").read_text())[0].replace("0 3 * * *", "* * * * * *")
     with subprocess.Popen([sys.executable, "-uc", program], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout.readline() == "Time to send the digest\n"
@@ -126,8 +126,8 @@ def test_readme_is_short() -> None:
 
 
 def test_every_error_is_explained() -> None:
-    """docs/errors.md explains every public error."""
-    page = (ROOT / "docs" / "errors.md").read_text()
+    """docs/guides/errors.md explains every public error."""
+    page = (ROOT / "docs/guides/errors.md").read_text()
     errors = [name for name in replidict.__all__ if isinstance(getattr(replidict, name), type)]
     errors = [name for name in errors if issubclass(getattr(replidict, name), Exception)]
     assert len(errors) == 18
@@ -135,7 +135,7 @@ def test_every_error_is_explained() -> None:
 
 
 def test_every_option_is_listed() -> None:
-    """docs/options.md lists every option with its default."""
+    """docs/reference/options.md lists every option with its default."""
 
     def formatted(value: object) -> str:
         if isinstance(value, str | bool | None):
@@ -145,7 +145,7 @@ def test_every_option_is_listed() -> None:
             return f"{value:,}" if value % factor else f"{value // factor} {unit}"
         return str(value)
 
-    page = (ROOT / "docs" / "options.md").read_text()
+    page = (ROOT / "docs/reference/options.md").read_text()
     rows = [f"| `{field.name}` | {formatted(field.default)} |" for field in fields(Options)]
     assert [row for row in rows if row not in page] == []
 
@@ -159,6 +159,6 @@ def test_the_design_lists_every_folder() -> None:
 
 def test_words_are_explained_once_and_in_order() -> None:
     """The glossary has each word once, in alphabetical order."""
-    words = re.findall(r"^\| ([^|]+) \| [A-Z]", (ROOT / "docs" / "glossary.md").read_text(), re.MULTILINE)
+    words = re.findall(r"^\| ([^|]+) \| [A-Z]", (ROOT / "docs/reference/glossary.md").read_text(), re.MULTILINE)
     assert len(words) > 15
     assert words == sorted(set(words), key=lambda word: word.replace("-", " "))

@@ -15,7 +15,7 @@ from tests.support.serving import ROOT
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("**/*.md")])
 LINK = re.compile(r"\]\(([^()\s]+)\)")
-REFERENCE = "\n".join(page.read_text() for page in (DOCS / "reference").glob("*.md"))
+REFERENCE = "\n".join(page.read_text() for page in (DOCS / "reference/api").glob("*.md"))
 SHOWN = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
 """The names whose docstrings the reference shows."""
 
@@ -61,7 +61,7 @@ def test_dead_links_are_found(tmp_path: Path) -> None:
     "module", [replidict, replidict.aio, replidict.testing, replidict.http], ids=lambda module: module.__name__
 )
 def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
-    """docs/reference shows the docstring of each name that a module of the package exports."""
+    """docs/reference/api shows the docstring of each name that a module of the package exports."""
     names = [f"{module.__name__}.{name}" for name in module.__all__]
     assert len(names) > 0
     assert [name for name in names if name not in SHOWN] == []
@@ -69,7 +69,7 @@ def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
 
 
 def test_every_adapter_is_in_the_reference() -> None:
-    """docs/reference shows each public class and function of `replidict.contrib`."""
+    """docs/reference/api shows each public class and function of `replidict.contrib`."""
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")

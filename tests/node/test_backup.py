@@ -1,4 +1,4 @@
-"""Backups of a node in use, and clusters that are restored from them (docs/backup.md)."""
+"""Backups of a node in use, and clusters that are restored from them (docs/operations/backup.md)."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ def test_it_can_be_turned_off(tmp_path):
 
 
 def test_purging_deleted_values(tmp_path):
-    """A restored directory has no trace of them, as docs/security.md promises."""
+    """A restored directory has no trace of them, as docs/operations/security.md promises."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         d["password"] = "hunter2"
         count_to(d, 30)

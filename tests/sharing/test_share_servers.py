@@ -1,4 +1,4 @@
-"""Servers whose processes share a dict, set up as in docs/processes.md."""
+"""Servers whose processes share a dict, set up as in docs/guides/processes.md."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ from tests.support.pages import python_blocks
 pytestmark = pytest.mark.slow
 
 USER_TESTS = Path(__file__).with_name("user_tests.py")
-PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guides/testing.md").read_text()
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def leader_and_others(c: Cluster) -> tuple[int, list[int]]:
 
 
 def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
-    """A user's tests, and those in docs/testing.md, pass in a directory of their own, with pytest-xdist and the
+    """A user's tests, and those in docs/guides/testing.md, pass in a directory of their own, with pytest-xdist and the
     fixtures of the plugin, and leave no file, thread or descriptor behind."""
     here, temporary = tmp_path / "project", tmp_path / "temporary"
     here.mkdir()

@@ -1,6 +1,6 @@
 """Tests as a user of replidict might write them. They import nothing from the other tests.
 
-`test_cluster.py` appends the tests of docs/testing.md, and runs them all in an empty directory, as a user would.
+`test_cluster.py` appends the tests of docs/guides/testing.md, and runs them all in an empty directory, as a user would.
 """
 
 from __future__ import annotations
