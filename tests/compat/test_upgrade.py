@@ -10,6 +10,7 @@ import hashlib
 import json
 import os
 import re
+import select
 import subprocess
 import sys
 import threading
@@ -340,8 +341,9 @@ with replidict.ReplicatedDict.connect(addresses, copy=json.loads(copy), secret={
         d.set(f"{{name}}/{{count}}", count, ttl=3600)
         assert d.increment(name) == d[name] == count
         if select.select([sys.stdin], [], [], 0.02)[0]:
+            line = sys.stdin.readline()  # before answering, or it could buffer the next line, unseen by select
             print(count, flush=True)
-            if not sys.stdin.readline():
+            if not line:
                 break
 """
 
@@ -362,6 +364,7 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
         def wait_for_writes() -> None:
             for key, program in [*programs.items()] * 2:
                 print(file=program.stdin, flush=True)
+                assert select.select([program.stdout], [], [], 300)[0], f"the program {key!r} hangs"
                 assert program.stdout.readline(), f"the program {key!r} has failed"
 
         wait_for_writes()

@@ -20,7 +20,7 @@ FOUND_BY = {
     "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 1,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
     "queries-wait-for-the-read-index": 1, "refuse-before-it-is-proposed": 8, "remember-what-was-dropped": 2,
-    "resumed-copies-follow-their-leases": 1, "resumed-copies-get-new-deadlines": 1, "send-again-what-may-be-lost": 1,
+    "resumed-copies-follow-their-leases": 1, "resumed-copies-get-new-deadlines": 2, "send-again-what-may-be-lost": 7,
     "state-and-index-in-one-transaction": 3, "votes-of-this-election-only": 1, "who-gives-up-gives-back": 1,
     "who-is-gone-leaves-the-line": 2,
 }  # fmt: skip
