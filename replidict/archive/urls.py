@@ -225,7 +225,7 @@ def _aws_settings() -> object:
 
 
 def _import_driver(protocol: str, name: str) -> None:
-    packages = " ".join(["'replidict[archive]'", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
+    packages = " ".join(["fsspec", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
     try:
         import fsspec
 

@@ -143,7 +143,8 @@ def serve(
     try:
         from replidict.http import server
     except ModuleNotFoundError as error:
-        raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
+        advice = "In a clone of replidict, run: pip install '.[serve]'"
+        raise Failure(f"serve needs {error.name}, from replidict[serve]. {advice}") from error
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
     server.run(name, directory, http, http_token_file, options, node)

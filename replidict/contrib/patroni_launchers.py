@@ -21,7 +21,7 @@ TESTED: Final = "4.1"
 @contextmanager
 def _installed() -> Iterator[None]:
     """Add the store to Patroni, and report the store's errors without a traceback."""
-    advice = "Install it in the same environment as replidict: pip install 'replidict[patroni]'"
+    advice = "Install replidict[patroni] in this environment. In a clone of replidict, run: pip install '.[patroni]'"
     if find_spec("patroni") is None:
         sys.exit(f"This command needs Patroni. {advice}")
     from patroni.version import __version__

@@ -8,7 +8,8 @@ try:
 except ModuleNotFoundError as error:
     if error.name is None or error.name.startswith("replidict"):
         raise
-    text = f"replidict.http needs {error.name}, which comes with: pip install 'replidict[serve]'"
+    advice = "In a clone of replidict, run: pip install '.[serve]'"
+    text = f"replidict.http needs {error.name}, from replidict[serve]. {advice}"
     raise ModuleNotFoundError(text, name=error.name) from error
 
 __all__ = ["asgi"]

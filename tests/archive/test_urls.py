@@ -130,7 +130,7 @@ def test_a_missing_package_is_named(monkeypatch, missing):
     if missing == "fsspec":
         monkeypatch.setitem(sys.modules, "fsspec", None)
     monkeypatch.setitem(sys.modules, "gcsfs", None)
-    with pytest.raises(StorageError, match=r"^gs://bucket/dict needs .*pip install 'replidict\[archive\]' gcsfs$"):
+    with pytest.raises(StorageError, match=r"^gs://bucket/dict needs .*pip install fsspec gcsfs$"):
         place_at("gs://bucket/dict?token=secret")
 
 

@@ -149,4 +149,5 @@ def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
         capture_output=True, text=True, check=False, env=environment({}), cwd=tmp_path,
     )  # fmt: skip
     assert done.returncode == 1
-    assert done.stderr == "Error: serve needs uvicorn, which comes with: pip install 'replidict[serve]'\n"
+    advice = "In a clone of replidict, run: pip install '.[serve]'"
+    assert done.stderr == f"Error: serve needs uvicorn, from replidict[serve]. {advice}\n"

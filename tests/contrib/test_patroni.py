@@ -475,7 +475,7 @@ def test_the_launchers_say_what_to_install(command):
     for before in ("sys.modules['patroni'] = None", "import patroni.version as v; v.__version__ = '4.10.0'"):
         status, output = launch(command, "--help", before=before)
         assert status == 1 and output.startswith("This command needs Patroni")
-        assert output.endswith("pip install 'replidict[patroni]'\n")
+        assert output.endswith("pip install '.[patroni]'\n")
 
 
 def test_the_launchers_accept_the_series_that_the_extra_pins():
