@@ -65,9 +65,9 @@ def table(layout: dict[str, Any], saved: Saved) -> str:
         cells = (cell(result, layout.get("all", {}) | row | column) for column in columns.values())
         lines.append(f"| {' | '.join([label, *cells])} |")
     lines += ["", source(name, result["about"])]
-    remarks = [f"Note: `{each.replace('stock', 'PySyncObj')}`" for each in result["caveats"]]
+    remarks = [f"Note: {each.replace('stock', 'PySyncObj')}." for each in result["caveats"]]
     if result["failed"]:
-        remarks.append(f"**Failed**: `{result['failed']}`")
+        remarks.append("**This benchmark failed**, so its figures are incomplete. The saved results have the error.")
     return "\n\n".join(["\n".join(lines), *remarks])
 
 

@@ -22,7 +22,10 @@ class Note:
 
 
 class Caveat(Note):
-    """A remark that the figures of this run must not be published without, such as that some calls failed."""
+    """A remark that the figures of this run must not be published without, such as that some calls failed.
+
+    It is shown below the table, so the text of an error belongs in a `Note`.
+    """
 
 
 @dataclass(frozen=True)

@@ -70,4 +70,5 @@ def in_microseconds(figures: dict[str, float]) -> dict[str, float]:
 def complaints(system: str, found: dict[str, Any]) -> Iterator[Note]:
     """Yield a caveat if some calls failed. The figures don't include those calls."""
     if found["errors"]:
-        yield Caveat(f"{system}: {found['errors']} of the calls failed, the first with {found['error']}")
+        yield Caveat(f"{system}: {found['errors']} of the calls failed")
+        yield Note(f"{system}: the first error was {found['error']}")

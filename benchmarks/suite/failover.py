@@ -1,5 +1,5 @@
-"""Measures how long writes fail after the leader was killed, and whether a short pause of the leader causes an
-election."""
+"""Measures how long writes fail after the leader was killed or has gone silent, and whether a short pause of the
+leader causes an election."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import random
 import signal
 import statistics
 import time
+from itertools import product
 from time import perf_counter
 
 from benchmarks.processes import Failed, wait_until
@@ -19,15 +20,23 @@ from replidict import Options
 TIMEOUT = 30.0
 
 
-def one_kill(cluster: Cluster) -> float:
+def one_failure(cluster: Cluster, *, silent: bool) -> float:
     """Kill the leader, and measure the seconds until a survivor has acknowledged a write. Then restart the killed node,
-    and wait until it has caught up."""
+    and wait until it has caught up.
+
+    With `silent`, the leader is frozen instead, and killed only afterwards. Like a machine that has lost its power, it
+    then stops answering without closing its connections.
+    """
     leader = cluster.leader()
     survivor = cluster.followers()[0]
     time.sleep(random.uniform(0.3, 0.5))  # so that the kill comes at a random time between two heartbeats
     since = perf_counter()
-    leader.kill()
+    if silent:
+        leader.signal(signal.SIGSTOP)
+    else:
+        leader.kill()
     found = float(survivor.client.call("first_write", since=since, timeout=TIMEOUT))
+    leader.kill()
     leader.start()
     leader.client.greeting.result(60)
     wait_until(lambda: level(cluster, leader, survivor), "the killed node is level again")
@@ -64,28 +73,30 @@ def measure(settings: Settings) -> Measured:
     with settings.cluster() as cluster:
         elections = [one_pause(cluster) for _ in range(pauses)]
     yield Row("replidict", {"the leader is": "stopped"}, {"pauses": float(pauses), "elections": float(sum(elections))})
-    for system in settings.with_peers("etcd", "stock", quick=("etcd",)):
+    for fate, system in product(("killed", "silent"), settings.with_peers("etcd", "stock", quick=("etcd",))):
         kills = settings.pick(7 if system == "replidict" else 3, 1)
         times: list[float] = []
         with settings.cluster(system) as cluster:
             for _ in range(kills):
                 try:
-                    times.append(one_kill(cluster))
+                    times.append(one_failure(cluster, silent=fate == "silent"))
                 except Failed as error:
-                    yield Caveat(f"{system}: given up after {len(times)} kills: {error}")
+                    yield Caveat(f"{system}: the run with a {fate} leader ended after {len(times)} of {kills} failures")
+                    yield Note(f"{system}: {error}")
                     break
         if times:
             figures = {"median s": statistics.median(times), "worst s": max(times), "best s": min(times)}
-            yield Row(system, {"the leader is": "killed"}, figures | {"kills": float(len(times))})
+            yield Row(system, {"the leader is": fate}, figures | {"kills": float(len(times))})
     yield Note("stopped: by SIGSTOP, for half of an election timeout")
+    yield Note("silent: by SIGSTOP, for good, so that its connections stay open")
     yield Note(
-        "from SIGKILL to the acknowledgement of a write that began after it, through a survivor, default timings"
+        "from the signal to the acknowledgement of a write that began after it, through a survivor, default timings"
     )
 
 
 BENCHMARK = Benchmark(
     "failover",
-    "Time without a leader, after kill -9; elections, after a pause",
+    "Time without a leader, after kill -9 or a lost machine; elections, after a pause",
     measure,
     compare=("median s", "worst s"),
     against=("etcd", "stock"),

@@ -15,7 +15,8 @@ from benchmarks import etcd, etcd_wire, hashicorp, page
 from benchmarks.__main__ import main
 from benchmarks.measure import percentile, run_threads
 from benchmarks.report import plain
-from benchmarks.results import ANY, Result, Row, load, medians
+from benchmarks.results import ANY, Caveat, Note, Result, Row, load, medians
+from benchmarks.settings import complaints
 from benchmarks.suite import BENCHMARKS
 from benchmarks.suite.locks import between
 from benchmarks.systems import cluster
@@ -238,4 +239,12 @@ def test_failures_are_in_the_report() -> None:
     result = Result("idle", "title", caveats=["3 of the calls failed"], failed="Failed: why", about=about)
     assert "FAILED: Failed: why" in plain(result) and "3 of the calls failed" in plain(result)
     table = page.table(page.TABLES["idle"], {"idle": result.as_json()})
-    assert "**Failed**: `Failed: why`" in table and "3 of the calls failed" in table
+    assert "**This benchmark failed**" in table and "3 of the calls failed" in table and "why" not in table
+
+
+def test_the_text_of_an_error_is_not_published() -> None:
+    """Only the number of failed calls stands below a table. The error is a note, which the terminal shows."""
+    assert list(complaints("etcd", {"errors": 2, "error": "OSError: why"})) == [
+        Caveat("etcd: 2 of the calls failed"),
+        Note("etcd: the first error was OSError: why"),
+    ]
