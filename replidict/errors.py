@@ -76,6 +76,9 @@ class ReadTimeout(ReplidictError, TimeoutError):
 
     Also raised if the node was restarted after a crash and has not heard from a leader yet, or if no node answered a
     read of something that `copy=` leaves out.
+
+    If a node has crashed and the majority will be gone for a while, you can still get its data: back the node up, and
+    open the restored copy.
     """
 
 
@@ -98,6 +101,9 @@ class DictFull(NotCommitted):
     Delete keys, or give the members more memory or a higher limit, then write again.
 
     A node whose process is nearly out of memory also raises this, for any write of its callers that stores a value.
+
+    Only net growth counts. A transaction that finishes a job can store a result that is no larger than the job, and a
+    stream that has reached its `keep` accepts an entry that is no larger than the one it drops.
     """
 
 

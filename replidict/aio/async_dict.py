@@ -76,6 +76,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     The object is not bound to an event loop, so several loops may use it at the same time. Cancelling a call does not
     cancel its write, which may still be applied within its timeout.
+
+    Only `open`, `close`, `snapshot`, `backup`, `revert` and the membership methods run in a worker thread. If such a
+    call is cancelled, the thread finishes before `CancelledError` is raised. A cancelled `open` closes the dict again,
+    and a cancelled `revert` stops after its current write.
+
+    Watches, leases and `run_as_leader` candidates belong to the loop that created them.
     """
 
     _instead = "open the directory there as well, with share=True in both, or send snapshot(), a plain dict"

@@ -82,6 +82,10 @@ class Lease(BaseLease):
     called, at the end of its `with` block, when the dict is closed, or `ttl` seconds after the last renewal that
     reached a majority. A child process that `os.fork` creates does not inherit the lease. See `ReplicatedDict.lease`.
 
+    If a process is killed and you reopen its directory, the new process ends the old one's leases at once, along with
+    its locks and jobs. This works on Linux, as long as the machine was not rebooted in between. The leases of other
+    processes that share the node are not affected.
+
     Example:
         >>> with d.lease(ttl=5) as lease:
         ...     d.set("workers/7", "10.0.0.7:8000", lease=lease)

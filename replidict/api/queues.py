@@ -350,6 +350,9 @@ class Job(BaseJob[V]):
     wait for 1, 2, 4, ... up to 60 seconds. After the queue's `max_attempts`, the job has failed.
     While the job is in progress, the node's own thread renews the worker's lease.
 
+    An attempt also counts if the job outlasts its `time_limit`, the dict is closed, or this object is
+    garbage-collected. The default backoff applies then, as it does when the process dies.
+
     Attributes:
         number: The number that `put` returned.
         value: The value that was passed to `put`.

@@ -306,6 +306,11 @@ class Registration(BaseRegistration[V]):
     ends with `close`, at the end of its `with` block, or when the dict is closed. A child process that `os.fork`
     creates does not inherit it.
 
+    If somebody else overwrites or deletes the key, the registration leaves it that way until the next update or outage.
+    But if another process takes the key over and later exits, as in a deployment that is rolled back, the key is
+    written again. That is checked three times per `ttl`. A deleted key comes back, too, if there were more changes
+    between two checks than the watch history keeps.
+
     Example:
         >>> with d.register("instances/web-3", {"port": 8000}) as registration:
         ...     registration.is_registered

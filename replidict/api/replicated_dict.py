@@ -304,6 +304,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         and uses an older copy. Child processes that `os.fork` creates can use the dict, too. Each makes a connection
         of its own.
 
+        `status` describes the current node, and `backup` writes to this process's disk. A slow or stopped process
+        delays no write: its node queues about 1 MiB for it, and disconnects it after 30 seconds of silence. If it has
+        been away for longer than the log is kept, it downloads the dict again, and its watches raise `HistoryLost`.
+
+        A process with a token can't tell a cluster that was wiped and founded again from a stranger. It logs that and
+        keeps trying, so restart it with a new token.
+
         Args:
             addresses: The addresses of one or more members, as a list or as "host:port,host:port". A name may stand
                 for several machines. They are tried in random order, so that processes spread over the members.
@@ -387,6 +394,35 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         and return str keys without the prefix. `clear` removes only the keys with the prefix, as one command. `popitem`
         removes the most recently inserted pair, but may miss pairs that are inserted while it runs. Locks, leases
         and the cluster are shared with this dict. Error messages show keys with their prefix.
+
+        With a `type`, these rules apply:
+
+        - A write is refused if the value would come back as another class, as an instance of a subclass would. A lost
+          field, dict key, pattern flag or `maxlen` counts as a change for `exact`.
+        - `Annotated` constraints are checked. pydantic's strict mode does not apply to stored data, because it would
+          refuse the value of an enum. A default factory runs on every read until its field has been stored.
+        - A model's private attributes and computed fields are not stored. A field with `exclude=True` is stored only
+          with `exact=True`, and only if it would otherwise lose its value.
+        - A `msgspec.Struct` or attrs class can contain a pydantic model, but not the other way round.
+        - A SQLModel class with `table=True` skips validation, so its values are not checked, and an enum that is not
+          also a str or int is refused. Relationships are not stored, and one that is set or loaded counts as a lost
+          field. Store the base class instead.
+        - With a custom `codec=`, the codec gets the plain data.
+        - `increment`, `compare_and_set` and `pop` read the value in this process, and retry if it changes meanwhile.
+          With `keep_unknown=True`, so does every write that replaces a value. For a busy counter, use no type.
+        - Type checkers infer the type of the view if the dict has its own, as in `ReplicatedDict[str, Any]`. For a
+          union, they must support `TypeForm` (PEP 747).
+
+        These rules apply to unknown fields:
+
+        - The warning that they are lost needs the key to be copied, or to be among the last 4 MB or so that were read
+          with unknown fields.
+        - If you remove a nested object, or replace it with one of another class, its unknown fields go with it.
+        - A class with `extra="forbid"` or `forbid_unknown_fields` can neither read nor keep unknown fields. With
+          `extra="allow"`, an extra field counts as unknown, so you need `keep_unknown=False` to remove it.
+        - A changed item of a list is recognized by its `id`, or else by its str, `UUID` and `..._id` fields that have
+          no fixed default. If that is ambiguous, the write raises `EncodingError`.
+        - `register` keeps them, but not atomically.
 
         Args:
             prefix: The prefix of the keys. It should end with a separator such as "/", because "user" would
@@ -477,6 +513,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         A plain read needs no network. It never returns an uncommitted write, and it never sees an older state than
         a previous read on this node did. To guarantee this, the first reads after a crash may have to wait
         until the node hears from a leader.
+
+        Even with `timeout=0`, a read through the node waits up to a second, unless the connection is lost.
 
         Args:
             key: The key.
@@ -1468,6 +1506,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         default, the watch begins with the first change that this node applies after the call. A slow reader does not
         slow the node down, but gets `HistoryLost` if it falls too far behind: the node keeps only recent changes in
         memory, up to `Options(history_entries=..., history_bytes=...)`.
+
+        The history starts empty when a node starts or catches up from a snapshot, and when a process attaches. A single
+        change, such as a large `clear`, can exceed it. After `restore` or `recover`, you can't resume from an old
+        revision, and the last writes that `recover` finds may share their revisions with writes that were lost.
+
+        With `copy=`, opening a watch takes a round trip, and it may also return changes from the second before.
 
         Args:
             key: The key to watch; by default all keys. Patterns are not supported: "job/*" is an ordinary key.

@@ -102,6 +102,12 @@ class Schedule(BaseSchedule):
     It ends with `close`, at the end of its `with` block, or when the dict is closed. A child process that `os.fork`
     creates does not inherit it.
 
+    When daylight saving time begins or ends, a job with a fixed time still runs once that day. If 2:30 is skipped, the
+    job is due at 3:00. If 2:30 occurs twice, the job is due the first time. An expression that has `*` as its hour or
+    minute, or that has six fields, simply follows the clock.
+
+    A view with `type=` leaves the schedule's record out of its listings and watches.
+
     Example:
         >>> with d.queue("mails/").schedule("digest", "daily", cron="0 3 * * *") as schedule:
         ...     print(schedule.next_run.timetz())

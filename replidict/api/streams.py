@@ -378,6 +378,10 @@ class Stream(BaseStream[V]):
     Each entry is stored under an ordinary key: the prefix, followed by the entry's number in 16 digits. The number of a
     removed entry is not used again until the stream is destroyed. The numbers have no gaps, unless a backup was
     restored, the cluster was recovered, or a program has set such a key directly. Created by `ReplicatedDict.stream`.
+
+    After a restore, the numbers of streams and queues skip ahead by about a million, past those that were given out
+    since the backup. A reader that was ahead of the backup gets `HistoryLost` too. Numbers can still repeat if more
+    than a million were given out since the backup, or if you restore the same backup twice.
     """
 
     @overload
@@ -473,6 +477,8 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
 
     Not thread-safe, except for `close`. If you use a follower in a `with` statement, it is closed at the end of the
     block.
+
+    With `copy=`, a follower reads up to 100 entries ahead, so it may return one that has been trimmed since.
 
     Example:
         >>> entries = d.stream("audit/").follow()

@@ -130,6 +130,9 @@ class Codec(Protocol):
     that was written with a different codec raises `DecodingError`. To recognize the format, the dict also asks the
     codec to encode and decode a small value of its own, such as 7. The codec may refuse it with any exception.
 
+    This label adds 9 to 74 bytes to a value, which don't count towards `max_value_bytes`. A mix-up between two custom
+    codecs is not detected if they encode the sample alike, or if one refuses it or has random output.
+
     Example:
         >>> import json
         >>> class JsonCodec:

@@ -2,6 +2,10 @@
 
 One program's side of a dict that several processes on the same machine share.
 
+The node process inherits the resource limits and the control group of the program that started it, so a service manager
+stops both together. If a frozen or embedded Python has no interpreter to start, the first program runs the node itself,
+and another one takes over when it exits. A child that was forked from such a program can't take over.
+
 Rules:
 
 1. The node has its own process. Each program has its own copy of the dict and attaches to the node process, which

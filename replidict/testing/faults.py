@@ -132,7 +132,11 @@ POLL_INTERVAL = 0.01
 
 
 class Clock:
-    """The clock of a `Cluster`. It runs at the speed of the real clock, and a test can advance it."""
+    """The clock of a `Cluster`. It runs at the speed of the real clock, and a test can advance it.
+
+    A jump does not affect elections, the network, membership changes, `time.sleep`, or the timeouts of coroutines and
+    `submit`.
+    """
 
     def __init__(self, elapse: Callable[[float], None]) -> None:
         """`elapse` is called with the number of seconds by which the clock was advanced."""

@@ -297,6 +297,9 @@ def simulate(
     The machines, the network, the disks and the clocks are simulated, but the nodes run the real code. The seed
     determines which faults happen, and when. Simulating a minute takes about half a second.
 
+    A variable that the workloads share sees all machines at once, which no real process can. Allow for that in your
+    checks: a paused process still believes that it holds its lock, until it wakes up and `held.check()` raises.
+
     Args:
         workload: `async def workload(d, node, random)`. `d` is the `AsyncDict` on the machine with the index `node`,
             and `random` is a seeded `random.Random`. The workload runs on every machine. It is started again if the
