@@ -95,7 +95,8 @@ class RemovedError(NotCommitted, ClosedError):
 
 
 class DictFull(NotCommitted):
-    """The write was not applied, because it would take the dict past `Options.max_dict_bytes`.
+    """The write was not applied, because it would take the dict past `Options.max_dict_bytes`, or a prefix past its
+    quota (see `ReplicatedDict.set_quota`).
 
     Reading, deleting, locking and finishing jobs still work, and so does any write that doesn't make the dict larger.
     Delete keys, or give the members more memory or a higher limit, then write again.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
@@ -223,3 +224,12 @@ class Options:
         The largest write is a compare-and-set, because it contains two values.
         """
         return min(2 * self.max_value_bytes + self.max_key_bytes + self.max_command_bytes + MiB, FRAME_MAX)
+
+
+def parse_size(text: str) -> int:
+    """Read a number of bytes with an optional unit: `500MB`, `2GiB`, or `2Gi` as in Kubernetes. Raises `ValueError`."""
+    found = re.fullmatch(r"(\d{1,15})(?:\.(\d{1,15}))? ?(?:([kmgt])(i?))?b?", text.strip().lower(), re.ASCII)
+    if found is None:
+        raise ValueError(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
+    whole, fraction, unit, binary = found.groups("")
+    return int(int(whole + fraction) * (1024 if binary else 1000) ** " kmgt".index(unit) // 10 ** len(fraction))

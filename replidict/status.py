@@ -247,6 +247,32 @@ class TokenInfo:
 
 
 @dataclass(frozen=True)
+class Quota:
+    """A limit on the size of the keys with a prefix. Returned by `ReplicatedDict.quotas`.
+
+    Example:
+        >>> d.set_quota("cache/", 1_000_000, evict=True)
+        >>> d.quotas()
+        (Quota(prefix='cache/', max_bytes=1000000, evict=True, used_bytes=0, evicted=0),)
+    """
+
+    prefix: str
+    """What the keys begin with."""
+
+    max_bytes: int
+    """The limit on `used_bytes`."""
+
+    evict: bool
+    """Whether old keys make room for a write that doesn't fit. Otherwise that write raises `DictFull`."""
+
+    used_bytes: int
+    """The size of the keys, counted as in `Status.dict_bytes`. It excludes keys under a quota with a longer prefix."""
+
+    evicted: int
+    """How many keys the quota has evicted since it was first set."""
+
+
+@dataclass(frozen=True)
 class LockInfo:
     """A held lock or semaphore permit. Returned by `ReplicatedDict.locks`.
 

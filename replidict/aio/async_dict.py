@@ -48,7 +48,7 @@ from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.tokens import TokenRecord
-from replidict.operations import tokens
+from replidict.operations import quotas, tokens
 from replidict.operations.answers import asking
 from replidict.operations.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.awaited_reads import reading
@@ -58,7 +58,7 @@ from replidict.operations.remote_read_set import Answers
 from replidict.operations.revert import Reverted
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
-from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
 from replidict.storage.backup import Backup
 
 if TYPE_CHECKING:
@@ -921,6 +921,18 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     async def revoke_token(self, name: str, *, timeout: Seconds | None = None) -> bool:
         """Revoke an access token, and return whether there was one. See `ReplicatedDict.revoke_token`."""
         return await self._driver.run(tokens.revoke, name, self._core.seconds(timeout))
+
+    async def set_quota(
+        self, prefix: str, max_bytes: int | None, *, evict: bool = False, timeout: Seconds | None = None
+    ) -> None:
+        """Limit the size of the keys that begin with a prefix. See `ReplicatedDict.set_quota`."""
+        core = self._core
+        await self._driver.run(quotas.set_quota, prefix, max_bytes, evict, core.seconds(timeout), core.keyspace.prefix)
+
+    async def quotas(self, *, timeout: Seconds | None = None) -> tuple[Quota, ...]:
+        """Return the quotas, sorted by prefix. See `ReplicatedDict.quotas`."""
+        core = self._core
+        return await self._driver.run(quotas.listed, core.seconds(timeout), core.keyspace.prefix)
 
     async def members(self) -> tuple[Member, ...]:
         """Return the members of the cluster. See `ReplicatedDict.members`.

@@ -17,6 +17,7 @@ from replidict.copy.leases import milliseconds
 from replidict.copy.queries import Find, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ClosedError, EncodingError
+from replidict.errors import printable as printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.rights import outermost as outermost
@@ -26,6 +27,7 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.operations.arguments import seconds_of as seconds_of
 from replidict.operations.operations import Modifiers
+from replidict.options import parse_size as parse_size
 from replidict.version import OLDEST
 
 REQUEST_BYTES = 512 * 1024
@@ -239,6 +241,16 @@ def fits(d: ReplicatedDict[str, Any], key: str) -> bool:
 def copies_everything(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether all plain reads of the dict are answered from memory."""
     return d._core.copy.prefixes is None
+
+
+def supports_quotas(d: ReplicatedDict[Any, Any]) -> bool:
+    """Whether the cluster is known to have the feature level for quotas. Never blocks."""
+    return d._core.copy.feature_level.current >= cmd.SetQuota.level
+
+
+def full_prefix(d: ReplicatedDict[Any, Any], prefix: str) -> str:
+    """Return what a prefix within a sub-dict is in the whole dict."""
+    return d._core.keyspace.prefix + prefix
 
 
 def has_failed(d: ReplicatedDict[Any, Any]) -> bool:

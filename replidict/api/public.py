@@ -39,7 +39,7 @@ from replidict.machine.codec import Codec
 from replidict.operations.revert import Reverted
 from replidict.options import Options
 from replidict.security import TLS
-from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
 from replidict.storage.backup import Backup
 from replidict.version import __version__
 
@@ -76,6 +76,7 @@ __all__ = [
     "OutcomeUnknown",
     "Past",
     "Queue",
+    "Quota",
     "ReadTimeout",
     "Registration",
     "RemovedError",

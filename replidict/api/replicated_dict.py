@@ -44,7 +44,7 @@ from replidict.errors import (
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
-from replidict.operations import tokens
+from replidict.operations import quotas, tokens
 from replidict.operations.arguments import (
     HAND_OVER,
     addresses_of,
@@ -79,7 +79,7 @@ from replidict.schedules.listing import page_without_records, without_records
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
-from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
 from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
 
@@ -2175,6 +2175,62 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (True, False)
         """
         return self._core.run(tokens.revoke, name, self._core.seconds(timeout))
+
+    # -- quotas -------------------------------------------------------------------------------------------------------
+
+    def set_quota(
+        self, prefix: str, max_bytes: int | None, *, evict: bool = False, timeout: Seconds | None = None
+    ) -> None:
+        """Limit the size of the str keys that begin with a prefix, so that they can't fill the whole dict.
+
+        A key counts towards one quota, that with the longest matching prefix. The dict's own limit still applies.
+        Giving an existing key a ttl and recording a job's error are never refused, so they may exceed the quota.
+
+        With `evict`, the keys that were written longest ago are removed to make room, and watches see them expire.
+        That begins at once if the keys already exceed the quota. Beyond a thousand keys, it continues after the call
+        has returned. These keys are never evicted: those of the write itself, those with a lease, the records of
+        schedules, and jobs and stream entries, which is any key that ends in a number padded with zeros to 16 digits.
+        A write that still doesn't fit raises `DictFull`, and evicts nothing.
+
+        Args:
+            prefix: What the keys begin with. On a sub-dict, this is relative to its prefix.
+            max_bytes: The limit, counted as in `Status.dict_bytes`. None removes the quota. Its keys then count
+                towards the quota of a shorter prefix, if there is one, which may evict them.
+            evict: Whether old keys make room for a write that doesn't fit. Otherwise that write raises `DictFull`.
+            timeout: Seconds to wait for the write. None means the dict's timeout.
+
+        Raises:
+            AccessDenied: This dict was connected with a token.
+            NotCommitted, OutcomeUnknown: As for `set`. The call needs feature level 6.
+
+        Example:
+            >>> d.set_quota("cache/", 3000, evict=True)
+            >>> for name in "abc":
+            ...     d[f"cache/{name}"] = "x" * 1000
+            >>> list(d)
+            ['cache/b', 'cache/c']
+        """
+        core = self._core
+        core.run(quotas.set_quota, prefix, max_bytes, evict, core.seconds(timeout), core.keyspace.prefix)
+
+    def quotas(self, *, timeout: Seconds | None = None) -> tuple[Quota, ...]:
+        """Return the quotas, sorted by prefix. This is a linearizable read.
+
+        A sub-dict returns the quotas within its prefix. A token sees those whose whole prefix it may read.
+
+        Args:
+            timeout: Seconds to wait for a majority. None means the dict's timeout.
+
+        Raises:
+            ReadTimeout: No majority answered in time.
+
+        Example:
+            >>> d.set_quota("uploads/", 2**20)
+            >>> [(quota.prefix, quota.max_bytes) for quota in d.quotas()]
+            [('uploads/', 1048576)]
+        """
+        core = self._core
+        return core.run(quotas.listed, core.seconds(timeout), core.keyspace.prefix)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 

@@ -186,7 +186,11 @@ class Replay(StateMachine):
             keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
             for key in keys:
                 if (item := self.items.get(key)) is not None:
+                    if self.quotas:  # or its order of eviction would keep the old item in memory
+                        self.quotas.before_change(key, item)
                     self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
+            if self.quotas:
+                self.quotas.settle(self.items)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:

@@ -6,11 +6,9 @@ import functools
 import io
 import math
 import os
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from decimal import Decimal
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
@@ -21,6 +19,7 @@ from typing_extensions import override
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError, printable
+from replidict.options import parse_size
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
@@ -57,12 +56,11 @@ PATH = _Path(path_type=Path)
 
 
 def bytes_of(text: str) -> int:
-    """Read a number of bytes with an optional unit: `500MB`, `2GiB`, or `2Gi` as in Kubernetes."""
-    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,15})?) ?(?:([kmg])(i?))?b?", text.lower(), re.ASCII)
-    if found is None:
-        raise click.BadParameter(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
-    number, unit, binary = found.groups()
-    return int(Decimal(number) * (1024 if binary else 1000) ** " kmg".index(unit or " "))
+    """Like `parse_size`, for an option or an argument."""
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def hint_without_leader(client: Client, what: str) -> None:

@@ -125,6 +125,8 @@ class Answer(_Effect, frozen=True, tag=9):
     error: tuple[str, str, list[int]] | None = None
     """The error that the query has raised, as `failures.pack` describes it, or None."""
     tokens: list[TokenRecord] = []
+    quotas: list[tuple[str, int, bool, int, int]] = []
+    """The fields of each `Quota`."""
 
 
 class Page(_Effect, frozen=True, tag=10):

@@ -59,6 +59,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.access.work import BATCH_WORK, TOO_MUCH_WORK, work_of
 from replidict.machine.codec import LARGE, encode_large
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
+from replidict.machine.size.eviction import OVER_QUOTA
 from replidict.options import Options
 from replidict.runtime.threads import Latch
 
@@ -155,6 +156,10 @@ def refusal_in(result: str) -> ReplidictError:
     """Return the error for an operation that the state machine has refused."""
     name, _, why = result.partition(": ")
     if name == DictFull.__name__:
+        if why.startswith(OVER_QUOTA):
+            return DictFull(
+                f"this write was not applied: {why}. Delete keys there, or raise the quota with `replidict quota set`"
+            )
         return DictFull(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
     if name in REFUSALS:
         return REFUSALS[name](f"{why}: this write changed nothing")

@@ -114,7 +114,13 @@ class Tokens(_Query, frozen=True, tag=10):
     token_id: str | None = None
 
 
-Query: TypeAlias = Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens
+class Quotas(_Query, frozen=True, tag=104):
+    """List the `quotas`, sorted by prefix. Needs feature level 6."""
+
+
+Query: TypeAlias = (
+    Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens | Quotas
+)
 
 
 def check_texts(query: Query) -> None:

@@ -1030,6 +1030,22 @@ class CloseSession(_Operation, frozen=True, tag=64):
     session: int
 
 
+class SetQuota(_Operation, frozen=True, tag=104):
+    """Set the quota of a prefix, or remove it if `max_bytes` is None. Returns whether the prefix had a quota."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="set the quota of {prefix} to {max_bytes} bytes, evict={evict}",
+        touches=touches.only_trusted("set quotas"),
+        uses=(),
+        opens=(),
+        is_write=True,
+    )
+    prefix: str
+    max_bytes: int | None
+    evict: bool
+
+
 OwnOperation: TypeAlias = (
     Put
     | Add
@@ -1081,6 +1097,7 @@ OwnOperation: TypeAlias = (
     | CancelJob
     | DestroyEntries
     | CloseSession
+    | SetQuota
 )
 """The operations that a process makes in its own name."""
 

@@ -71,6 +71,8 @@ class CoordinationState:
         """How many keys and leases this node has seen expire."""
         self.changed_earlier: dict[str, bytes | None] = {}
         """Rows of jobs that have changed since the last `take_changes`, encoded before their keys were cleared."""
+        self.draining: set[str] = set()
+        """The prefixes of the quotas that have keys left for a `Tick` to evict (see `size.eviction`)."""
         self.limit = sys.maxsize
         """The size of a piece at the cluster's feature level."""
         self._budget = self.limit
@@ -92,7 +94,7 @@ class CoordinationState:
     @property
     def needs_tick(self) -> bool:
         """Whether another `Tick` has work to do, even if no time passes."""
-        return bool(self._orphans) or self.has_overdue
+        return True if self._orphans or self.draining else self.has_overdue
 
     # -- commands and operations --------------------------------------------------------------------------------------
 

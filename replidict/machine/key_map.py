@@ -33,6 +33,7 @@ from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED,
 from replidict.machine.key_range import KeyRange
 from replidict.machine.key_runs import KeyRuns
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal, StoredKey, compact_key
+from replidict.machine.size.quotas import QuotaTable
 from replidict.machine.size.weights import weights_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 from replidict.runtime.long_work import free, paced
@@ -316,6 +317,8 @@ class KeyMap:
         self.weights = weights_at(1)
         self.item_bytes = 0
         """What the keys and values add to the size of the dict. `mirror` does not update this."""
+        self.quotas: QuotaTable | None = None
+        """None if the dict has no quotas, and in a partial copy."""
         self.plain = True
         """Whether every key is its own canonical key (see `equality`), so that `items` contains the actual keys."""
         self.readable = self.items
@@ -490,12 +493,16 @@ class KeyMap:
     def make_item(self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
         """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
         `keeps`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
+        if self.quotas:
+            self.quotas.before_change(key, present)
         if present is None:
-            stored, position, previous, written = compact_key(key, encoded), self.next_position, None, 0
-            self.next_position += 1
+            stored, position = compact_key(key, encoded), self.next_position
+            previous, written = None, 0
+            self.next_position = position + 1
             self.item_bytes += self.weights.key(stored) + len(value)
         else:
-            stored, position, previous, written = present.stored_key, present.position, present.value, present.revision
+            stored, position = present.stored_key, present.position
+            previous, written = present.value, present.revision
             self.item_bytes += len(value) - len(previous)
             if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
@@ -515,6 +522,9 @@ class KeyMap:
         expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
         held = self.coordination.queues.held
         changes, added = [], 0
+        if self.quotas:
+            for key in paced(keys):
+                self.quotas.before_change(key, items.get(key))
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
@@ -572,21 +582,45 @@ class KeyMap:
         self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
         self.readable = at_rest
         self.item_bytes -= self.weights.weigh(removed)
+        if self.quotas:
+            for item in paced(removed):
+                self.quotas.before_removal(item)
         return removed
 
-    def note_removal(self, item: Item) -> None:
+    def evict(self, victims: Mapping[Hashable, Item]) -> None:
+        """Remove keys as part of the current revision, which has not settled yet. Readers see them go one by one."""
+        for key, item in paced(victims.items()):
+            if self._views:
+                self._views.keep(key, item, None)
+            self._moves += 1
+            del self.items[key]
+            if self.key_index is not None:
+                self._note([(key, item.key, False)])
+            self.note_removal(item, "expire")
+
+    def set_row(self, name: str, data: bytes | None) -> None:
+        """Record that a system row has changed, or has been removed."""
+        self._changes.system_rows[name] = data
+
+    def note_removal(self, item: Item, kind: Literal["delete", "expire"] = "delete") -> None:
         """Record that the current revision removes the key of this item. This does not change the map."""
+        if self.quotas:
+            self.quotas.before_removal(item)
         self.coordination.forget_keys((item.position,))
         self.item_bytes -= self.weights.key(item.stored_key) + len(item.value)
-        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "delete", item.revision)
+        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, kind, item.revision)
         self._changes.rows.append(change)
         self._events.append(change)
 
-    def remove_under(self, prefix: str) -> int:
-        """Remove all str keys with this prefix as one change. Returns how many were removed."""
+    def keys_under(self, prefix: str) -> list[str]:
+        """Return the str keys with this prefix, in insertion order."""
         keys = KeyRange(prefix)
         few = self.few_in(keys)
-        found: list[Hashable] = [*(keys.among(paced(self.items)) if few is None else few)]
+        return keys.among(paced(self.items)) if few is None else few
+
+    def remove_under(self, prefix: str) -> int:
+        """Remove all str keys with this prefix as one change. Returns how many were removed."""
+        found: list[Hashable] = [*self.keys_under(prefix)]
         if found:
             self.clear_keys(_Under(prefix, found), prefix)
         return len(found)

@@ -79,6 +79,12 @@ REASONS_KEPT = 10_000
 
 JobState: TypeAlias = Literal["waiting", "delayed", "running", "failed"]
 
+SCHEDULES = ".schedules/"
+"""What follows the prefix of a queue in the keys of its schedules' records."""
+
+JOB_BYTES = 700
+"""The further memory for a job. It includes a row and a deadline, because any job may be given back with a delay."""
+
 TEXT_BYTES = 200
 """The memory that Python needs for a job's unique name or error, apart from its content."""
 
@@ -330,6 +336,8 @@ class QueueTable:
         self.jobs: dict[int, JobRecord] = {}
         self.text_bytes = 0
         """The sum of `JobRecord.text_bytes` over all jobs."""
+        self.on_resize: Callable[[JobRecord, int], None] | None = None
+        """If the dict has quotas, this is called with a job and the bytes by which it grows or shrinks."""
         self.held: dict[int, int] = {}
         """Maps each request that holds a job to the position of that job."""
         self.waiting: dict[int, Waiting] = {}
@@ -423,7 +431,8 @@ class QueueTable:
     def add(self, job: JobRecord, position: int, rest_ms: int = 0) -> None:
         """Add the job whose key is at `position`. Unless it has failed, it is free after `rest_ms` milliseconds."""
         self.jobs[position] = job
-        self.text_bytes += job.text_bytes
+        if job.unique or job.error or self.on_resize:
+            self._resize(job, job.text_bytes, JOB_BYTES)
         self.indexes[job.prefix].add(job)
         if job.failed:
             self.dirty_jobs.add(position)
@@ -543,7 +552,8 @@ class QueueTable:
         """Remove the job whose key is or was at `position`. Called when that key is removed. `finished` means that the
         job's own worker removes it."""
         job = self.jobs.pop(position)
-        self.text_bytes -= job.text_bytes
+        if job.unique or job.error or self.on_resize:
+            self._resize(job, -job.text_bytes, -JOB_BYTES)
         index = self.indexes[job.prefix]
         if job.request:
             if not finished:
@@ -566,7 +576,8 @@ class QueueTable:
                 self.forget(position)
                 continue
             del self.jobs[position]
-            self.text_bytes -= job.text_bytes
+            if job.unique or job.error or self.on_resize:
+                self._resize(job, -job.text_bytes, -JOB_BYTES)
             self.indexes[job.prefix].remove(job)
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
@@ -705,8 +716,13 @@ class QueueTable:
         self.dirty_jobs.add(position)
 
     def _set_error(self, job: JobRecord, error: str | None) -> None:
-        self.text_bytes += text_bytes(error) - text_bytes(job.error)
+        self._resize(job, text_bytes(error) - text_bytes(job.error), 0)
         job.error = error
+
+    def _resize(self, job: JobRecord, for_texts: int, for_job: int) -> None:
+        self.text_bytes += for_texts
+        if self.on_resize:
+            self.on_resize(job, for_texts + for_job)
 
     def _leave_line(self, request: int) -> Waiting:
         waited = self.waiting.pop(request)

@@ -49,7 +49,10 @@ from replidict.machine.outcomes import (
     answer_without_applying,
 )
 from replidict.machine.queues import OtherEntries
+from replidict.machine.size.eviction import Evictor, OverQuota
+from replidict.machine.size.growth import growth_of
 from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SizeLimit, decode_limit
+from replidict.machine.size.quotas import QuotaTable
 from replidict.machine.size.total import size_of
 from replidict.machine.size.weights import weights_at
 from replidict.machine.transactions import conflicts, conflicts_under, incremented, transact, transact_under
@@ -109,7 +112,9 @@ class StateMachine(KeyMap):
         self.size_limit: SizeLimit | None = None
         self.refused_as_full = 0
         """How many operations this node has seen the limit refuse."""
-        self._near_limit: SizeLimit | None = None  # the limit, if the current batch may reach it
+        # The dict's limit if the current batch may reach it, or else the quotas. With None, growth is not checked.
+        self._limited_by: SizeLimit | QuotaTable | None = None
+        self._evictor = Evictor(self)
         self.system_rows = SystemRows({}, self.coordination.leases)
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
         self.digested = (0, b"")
@@ -145,6 +150,7 @@ class StateMachine(KeyMap):
         self.sessions = state.sessions
         self.use_settings(state.other_rows)
         self.coordination.load(state.other_rows, state.deadlines, self.items)
+        self._evictor.load(state.other_rows)
         self.system_rows = SystemRows(state.other_rows, self.coordination.leases)
         for sizes in self.coordination.tokens.sessions.values():
             sizes.update({number: _kept_by(self.sessions[number]) for number in sizes if number in self.sessions})
@@ -234,7 +240,7 @@ class StateMachine(KeyMap):
             match cmd.decode_at(index, command):
                 case cmd.Batch() as batch:
                     limit, most = self.size_limit, MOST_GROWTH * len(command)
-                    self._near_limit = limit if limit is not None and size_of(self) + most > limit.bytes else None
+                    self._limited_by = limit if limit and size_of(self) + most > limit.bytes else self.quotas
                     outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
                 case cmd.OpenTokenSession(nonce, token_id):
                     if token_id in self.coordination.tokens.by_id:
@@ -253,6 +259,8 @@ class StateMachine(KeyMap):
                 case cmd.Tick() as tick:
                     self.coordination.tick(tick)
                     self._show_hidden()
+                    if self.quotas:
+                        self._evictor.drain(self.quotas)
                     for token in self.coordination.tokens.expired():
                         self._end_token(token, "has expired")
             self.applied_index = index
@@ -326,18 +334,18 @@ class StateMachine(KeyMap):
             return answer_without_applying(session, batch)
         operations, rows = batch.operations, self._changes.rows
         done = len(rows)
-        self.coordination.begin_batch()
-        tokens = self.coordination.tokens
-        if (token_id := tokens.owners.get(batch.session)) is not None:
-            results = self._perform_for(tokens.by_id[token_id], operations)
-        elif self.coordination.clock.deadlines and self.coordination.has_overdue:
+        coordination = self.coordination
+        coordination.begin_batch()
+        if (token_id := coordination.tokens.owners.get(batch.session)) is not None:
+            results = self._perform_for(coordination.tokens.by_id[token_id], operations)
+        elif coordination.clock.deadlines and coordination.has_overdue:
             results = self._perform_with_overdue(operations, self._perform)
         elif len(operations) == 1:
             results = [self._perform(operations[0])]
         else:
-            together = self._put_all(operations) if self._near_limit is None else None
+            together = self._put_all(operations) if self._limited_by is None else None
             results = together or [*map(self._perform, paced(operations))]
-        if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
+        if coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
         if batch.session not in self.sessions:  # the batch has closed it
             return results
@@ -399,8 +407,8 @@ class StateMachine(KeyMap):
         try:
             if checks is not None:
                 return self._perform_guarded(operation, checks)
-            if self._near_limit is not None and type(operation) is not cmd.AsToken:
-                operation = self._near_limit.admit(self, operation, self._may_write)
+            if self._limited_by is not None and type(operation) is not cmd.AsToken:
+                return self._perform_within_limits(operation)
             return _PERFORM[type(operation)](self, operation)
         except Malformed as refused:
             return f"EncodingError: {refused}"
@@ -409,6 +417,31 @@ class StateMachine(KeyMap):
             return f"DictFull: {refused}"
         except (AccessDenied, LeaseLost, OtherKind, OtherEntries) as refused:
             return f"{type(refused).__name__}: {refused}"
+
+    def _perform_within_limits(self, op: cmd.Operation) -> cmd.Result:
+        """Perform an operation if it fits into the quotas and the dict's limit, and evict keys to make it fit."""
+        quotas, growth, evictions = self.quotas, growth_of(self, op), []
+        if quotas and growth:
+            access = None if self._acting_for is None else self.coordination.tokens.by_id[self._acting_for].access
+            try:
+                evictions = self._evictor.plan(quotas, growth, access)
+            except OverQuota as refused:
+                if self._may_write(op):
+                    return f"DictFull: {refused}"
+        if type(self._limited_by) is SizeLimit:
+            op = self._limited_by.admit(self, op, growth, sum(freed for _, _, freed, _ in evictions), self._may_write)
+        began_at = self.revision
+        result = _PERFORM[type(op)](self, op)
+        if evictions and (self.revision != began_at or isinstance(op, cmd.Expire)):  # a new ttl makes no revision
+            self._evictor.evict(evictions, began_at)
+        if quotas:
+            quotas.settle(self.items)
+        return result
+
+    def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
+        had_one = self._evictor.set_quota(op)
+        self._limited_by = self._limited_by or self.quotas
+        return had_one
 
     def _may_write(self, op: cmd.Operation) -> bool:
         """Whether the conditions of an operation are met. Raises `LeaseLost` if its lock or lease is gone."""
@@ -557,6 +590,8 @@ class StateMachine(KeyMap):
             self._replace_items({})
             self.item_bytes = 0
             self.coordination.forget_all_keys()
+            for account in self.quotas.accounts.values() if self.quotas else ():
+                account.clear()
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
         return count
@@ -644,6 +679,8 @@ class StateMachine(KeyMap):
         item = self.items.get(key)
         if item is None:
             return False
+        if self.quotas:
+            self.quotas.before_change(key, item)
         if op.ttl_ms is None:
             self.coordination.leases.detach(item.position)
         else:
@@ -692,6 +729,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.CreateToken: lambda self, op: self.coordination.tokens.create(op),
     cmd.UpdateToken: StateMachine._update_token,
     cmd.RevokeToken: StateMachine._revoke_token,
+    cmd.SetQuota: StateMachine._set_quota,
     cmd.AsToken: StateMachine._as_token,
     cmd.RefusedWrite: lambda self, op: op.result,
     cmd.Expire: StateMachine._expire,

@@ -57,7 +57,7 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
             return nested or q.unpack_text(prefix) in machine.coordination.queues.series
         case q.Holders(name):
             return name is not None
-    return isinstance(query, q.Find | q.Tokens)
+    return isinstance(query, q.Find | q.Tokens | q.Quotas)
 
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
@@ -156,6 +156,12 @@ def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
     return Answer(tokens=[token for token in found if token is not None])
 
 
+def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
+    table = copy.machine.quotas
+    found = table.accounts.values() if table else ()
+    return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in found])
+
+
 _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
     q.Find: _find,
     q.Pairs: _pairs,
@@ -167,4 +173,5 @@ _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
     q.CountJobs: _count_jobs,
     q.Jobs: _jobs,
     q.Tokens: _tokens,
+    q.Quotas: _quotas,
 }

@@ -97,6 +97,10 @@ def _jobs(access: Access, copy: DictCopy, query: q.Jobs) -> Answer:
     return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
 
 
+def _quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
+    return Answer(quotas=[each for each in answer_to(copy, query).quotas if access.may_read(each[0])])
+
+
 def _without_request(row: Row) -> Row:
     """Hide who has a job (rule 2), but not that it is running."""
     return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
@@ -148,6 +152,7 @@ TOUCHES: dict[type, _Rule] = {
     q.CountEntries: _Rule(_entries, _in_full),
     q.CountJobs: _Rule(_queue, _job_counts),
     q.Jobs: _Rule(_entries, _jobs),
+    q.Quotas: _Rule(nothing, _quotas),
     q.Tokens: _Rule(only_trusted("list the tokens"), _in_full),
 }
 """For each query: what it names, and the function that answers a token."""

@@ -10,9 +10,10 @@ import msgspec
 
 from replidict.errors import EncodingError
 from replidict.machine.codec import DEFAULT_CODEC, Codec, without_label
+from replidict.machine.queues import SCHEDULES
 from replidict.schedules.due_times import zone_in
 
-FOLDER = ".schedules/"
+FOLDER = SCHEDULES
 """What follows the prefix of a queue in the keys of its records."""
 
 RECORD_MAX = 4096

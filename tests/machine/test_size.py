@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.machine.queues import key_of, text_bytes
+from replidict.machine.queues import JOB_BYTES, key_of, text_bytes
 from replidict.machine.size.limit import LIMIT_ROW, MOST_GROWTH, SHORT_ERROR
-from replidict.machine.size.total import JOB_BYTES, size_of
+from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import StateMachine
 from tests.support.state_machine import apply_next, do, inc, opened, perform, reloaded
 

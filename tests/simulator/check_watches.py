@@ -117,6 +117,7 @@ class WatchChecks:
                 | cmd.CloseSession()
                 | cmd.CreateToken()
                 | cmd.UpdateToken()
+                | cmd.SetQuota()
             ):
                 return None
         raise AssertionError(operation)

@@ -168,6 +168,9 @@ async def administration(d, n):
     await do(d.update_token(f"token-{n}", write=[name(n)]))
     await do(d.tokens())
     await do(d.revoke_token(f"token-{n}"))
+    await do(d.set_quota(name(n), 10**6, evict=True))
+    await do(d.quotas())
+    await do(d.set_quota(name(n), None))
     await do(d.members())
 
 

@@ -181,7 +181,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],), "create_token": ("name",), "tokens": (),
         "update_token": ("name",),
-        "revoke_token": ("name",),
+        "revoke_token": ("name",), "quotas": (),
         "revert": (Archive(tmp_path).at(),),
     }  # fmt: skip
     named = {"break_lock": {"token": 1}, "replace": {"revision": 1}, "set_if": {"revision": 1}}

@@ -1,9 +1,9 @@
-"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit."""
+"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit, or with quotas."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
@@ -12,8 +12,7 @@ from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import compact_key
 from replidict.machine.queue_operations import EntryWrite, next_entry
-from replidict.machine.queues import DIGITS, Series, is_numbered, key_of, text_bytes
-from replidict.machine.size.total import JOB_BYTES
+from replidict.machine.queues import DIGITS, JOB_BYTES, Series, is_numbered, key_of, text_bytes
 from replidict.machine.transactions import incremented, planned
 from replidict.runtime.long_work import paced
 
@@ -22,9 +21,30 @@ ADD_NOTHING = frozenset({
     cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock,
     cmd.TakeJob, cmd.TakeLimitedJob, cmd.TakeJobAs, cmd.StartJob, cmd.GiveBackJob, cmd.EndAttempt, cmd.PassJob,
     cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.AdoptEntries, cmd.DestroyEntries,
-    cmd.CreateToken, cmd.UpdateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession,
+    cmd.CreateToken, cmd.UpdateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession, cmd.SetQuota,
 })  # fmt: skip
 """The operations that add no keys, values or ttls, so that a full dict never refuses them."""
+
+KeyGrowth: TypeAlias = dict[Hashable, tuple[int, int]]
+"""For each key of an operation: its net growth, and how much of that is for giving an existing key a ttl."""
+
+
+def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
+    """Return what an operation would do to the size if its conditions were met."""
+    if type(op) in ADD_NOTHING:
+        return {}
+    growth = Growth(keys)
+    growth.plan(op)
+    return growth.by_key()
+
+
+def total_of(growth: KeyGrowth) -> tuple[int, int]:
+    """Add up the growth of all keys."""
+    added = for_ttls = 0
+    for size, for_ttl in growth.values():
+        added += size
+        for_ttls += for_ttl
+    return added, for_ttls
 
 
 class _Cost(NamedTuple):
@@ -45,15 +65,14 @@ class Growth:
         self._series: dict[str, Series] = {}
         self._names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
 
-    def total(self) -> tuple[int, int]:
-        """Return the net growth, and how much of it is for the new ttls of existing keys."""
-        added = for_ttls = 0
+    def by_key(self) -> KeyGrowth:
+        """Return the growth of each key."""
+        found = {}
         for key, after in paced(self._planned.items()):
             before = self._stored(key)
-            added += self._weigh(after) - self._weigh(before)
-            if before and after and after.expires and not before.expires:
-                for_ttls += self._keys.weights.expiry
-        return added, for_ttls
+            gets_ttl = before and after and after.expires and not before.expires
+            found[key] = self._weigh(after) - self._weigh(before), self._keys.weights.expiry if gets_ttl else 0
+        return found
 
     def plan(self, op: cmd.Operation, expires: bool = False) -> None:
         """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""

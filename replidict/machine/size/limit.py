@@ -20,7 +20,7 @@ from replidict.errors import DictFull
 from replidict.machine import commands as cmd
 from replidict.machine.key_map import KeyMap
 from replidict.machine.queues import text_bytes
-from replidict.machine.size.growth import Growth
+from replidict.machine.size.growth import KeyGrowth, total_of
 from replidict.machine.size.total import size_of
 
 LIMIT_ROW = "size_limit"
@@ -51,16 +51,17 @@ class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
         least = min(members.values())
         return cls(members, least, max(least, size) + max(least // 8, LEAST_MARGIN))
 
-    def admit(self, keys: KeyMap, op: cmd.Operation, may_write: Callable[[cmd.Operation], bool]) -> cmd.Operation:
-        """Return the operation to perform, or raise `DictFull`. `may_write` says whether an operation's conditions are
-        met."""
+    def admit(
+        self, keys: KeyMap, op: cmd.Operation, growth: KeyGrowth, freed: int, may_write: Callable[[cmd.Operation], bool]
+    ) -> cmd.Operation:
+        """Return the operation to perform, or raise `DictFull`. `freed` is the size of the keys that it would evict.
+        `may_write` says whether an operation's conditions are met."""
         size = size_of(keys)
         error: str | None = cast(Any, op).error if op.traits.stores_error else None
         if error and size + text_bytes(error) > self.with_margin:
             return msgspec.structs.replace(op, error=error[:SHORT_ERROR])
-        growth = Growth(keys)
-        growth.plan(op)
-        added, for_ttls = growth.total()
+        added, for_ttls = total_of(growth)
+        added -= freed
         if added > 0 and size + added > (self.bytes if added > for_ttls else self.with_margin) and may_write(op):
             raise DictFull(f"it has {size:,} of at most {self.bytes:,} bytes, and can't take {added:,} more")
         return op

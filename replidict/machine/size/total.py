@@ -7,9 +7,7 @@ constants, so changing them needs a new feature level.
 from __future__ import annotations
 
 from replidict.machine.key_map import KeyMap
-
-JOB_BYTES = 700
-"""The further memory for a job. It includes a row and a deadline, because any job may be given back with a delay."""
+from replidict.machine.queues import JOB_BYTES
 
 SERIES_BYTES, INDEX_BYTES, SERIES_FREE_BYTES = 500, 900, 1024 * 1024
 """The memory for a stream or queue, and the further memory for a queue. They outlive their entries, so only the total

@@ -1,0 +1,171 @@
+"""Sets and enforces quotas: refuses the operations that don't fit, or evicts old keys for them.
+
+Rules:
+
+1. An operation needs room if it would leave a quota's keys both larger than before and larger than the quota. A new ttl
+   for an existing key and a job's error are never refused, because they are ways to make room.
+2. Victims are chosen before the operation, and removed after it, in its revision. So an operation that is refused, or
+   whose conditions are not met, evicts nothing. Its own keys are never victims.
+3. One log entry evicts `PIECE` keys at most, and one more for each key that it writes. If that is not enough, the quota
+   is *draining*: the leader appends `Tick` entries, each of which evicts another piece.
+4. A token's operation evicts, or starts the draining, only if the token may write the quota's whole prefix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Hashable, Iterable, Mapping
+from typing import TypeAlias
+
+from replidict.errors import brief
+from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Access
+from replidict.machine.coordination import PIECE
+from replidict.machine.key_map import KeyMap
+from replidict.machine.outcomes import Item
+from replidict.machine.size.growth import KeyGrowth, total_of
+from replidict.machine.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
+from replidict.runtime.long_work import keep_alive, paced
+
+OVER_QUOTA = "the quota of the keys that begin with "
+"""How the message of `OverQuota` begins."""
+
+Eviction: TypeAlias = tuple[Account, dict[Hashable, Item], int, bool]
+"""An account, its victims, their size, and whether the quota is draining afterwards."""
+
+
+class OverQuota(Exception):
+    """An operation doesn't fit into a quota. Its caller gets `DictFull`."""
+
+
+class Evictor:
+    """Sets and enforces the quotas of one map."""
+
+    def __init__(self, keys: KeyMap) -> None:
+        self._keys = keys
+        self._budget = 0  # how many more keys the entry after `_budget_index` may evict (rule 3)
+        self._budget_index = -1
+
+    def load(self, rows: Mapping[str, bytes]) -> None:
+        """Replace all quotas with those in these system rows. The keys, ttls and jobs must have been loaded."""
+        accounts = accounts_in(rows)
+        self._budget_index = -1
+        self._keys.coordination.draining = {each.prefix for each in accounts if each.row.is_draining}
+        self._use(accounts, None, "")
+
+    def _use(self, accounts: Iterable[Account], old: QuotaTable | None, prefix: str) -> None:
+        """Switch to these accounts. Only the keys with `prefix` may have had other accounts in the `old` table."""
+        keys = self._keys
+        table = QuotaTable(accounts, keys.coordination, keys.weights)
+        if table.accounts:
+            table.take_over(old, keys.keys_under(prefix), keys.items)
+        keys.quotas = table if table.accounts else None
+        keys.coordination.queues.on_resize = table.resize_job if table.accounts else None
+
+    def set_quota(self, op: cmd.SetQuota) -> bool:
+        """Apply `SetQuota`."""
+        keys = self._keys
+        others = dict(keys.quotas.accounts) if keys.quotas else {}
+        old = others.pop(op.prefix, None)
+        if op.max_bytes is None:
+            if old is None:
+                return False
+            keys.coordination.draining.discard(op.prefix)
+            keys.set_row(QUOTA_ROW + op.prefix, None)
+            self._use(others.values(), keys.quotas, op.prefix)
+        elif old is not None and old.row.evict == op.evict:
+            old.row.max_bytes = op.max_bytes
+        else:
+            new = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, old.row.evicted if old else 0))
+            self._use([*others.values(), new], keys.quotas, op.prefix)
+        if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
+            self._shrink(keys.quotas, account)
+        return old is not None
+
+    def drain(self, table: QuotaTable) -> None:
+        """Evict the next piece, for a `Tick`."""
+        for prefix in sorted(self._keys.coordination.draining):
+            self._shrink(table, table.accounts[prefix])
+            if not self._budget:
+                return
+
+    def _shrink(self, table: QuotaTable, account: Account) -> None:
+        excess = min(account.used_bytes - account.row.max_bytes, account.evictable_bytes)
+        victims, freed = self._choose(table, account, excess, (), 0)
+        self.evict([(account, victims, freed, freed < excess)], self._keys.revision)
+
+    def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
+        """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` is its token's."""
+        shares: dict[Account, KeyGrowth] = {}
+        for key in paced(growth):
+            if account := table.account_of(key):
+                shares.setdefault(account, {})[key] = growth[key]
+        return [each for account in shares if (each := self._make_room(table, account, shares[account], access))]
+
+    def _make_room(self, table: QuotaTable, account: Account, own: KeyGrowth, access: Access | None) -> Eviction | None:
+        row = account.row
+        added, for_ttls = total_of(own)
+        excess = account.used_bytes + added - row.max_bytes
+        if added <= 0 or excess <= 0:
+            return None
+        may_evict = row.evict and (access is None or account.prefix.startswith(access.write))
+        if may_evict and excess <= account.evictable_bytes:
+            # While `Tick` entries work off a backlog, a write only makes room for itself.
+            needed = min(added, excess) if row.is_draining else excess
+            victims, freed = self._choose(table, account, needed, own, len(own))
+            if freed >= excess or excess <= account.evictable_bytes - self._evictable_bytes(table, own):
+                return account, victims, freed, freed < excess
+        if added > for_ttls:
+            raise OverQuota(_why_refused(account, added, access, may_evict))
+        return None
+
+    def _evictable_bytes(self, table: QuotaTable, own: KeyGrowth) -> int:
+        items = self._keys.items
+        stored = ((str(key), items[key]) for key in paced(own) if key in items)
+        return sum(table.weigh(item) for key, item in stored if table.is_evictable(key, item))
+
+    def _choose(
+        self, table: QuotaTable, account: Account, needed: int, spared: Container[Hashable], written: int
+    ) -> tuple[dict[Hashable, Item], int]:
+        """Return the oldest keys that free `needed` bytes, as far as the budget allows, and their size."""
+        if self._budget_index != self._keys.applied_index:
+            self._budget_index = self._keys.applied_index
+            self._budget = PIECE
+        budget = self._budget + written
+        victims, freed = {}, 0
+        for item in account.evictable:
+            if freed >= needed or not budget:
+                break
+            if (key := key_in(item)) not in spared:
+                victims[key] = item
+                freed += table.weigh(item)
+                budget -= 1
+                if not len(victims) % PIECE:
+                    keep_alive()
+        self._budget = budget
+        return victims, freed
+
+    def evict(self, evictions: list[Eviction], began_at: int) -> None:
+        """Remove and count victims. If the revision is still `began_at`, they get a revision of their own."""
+        keys = self._keys
+        for account, victims, _, is_draining in evictions:
+            if victims:
+                if keys.revision == began_at:
+                    keys.revision += 1
+                keys.evict(victims)
+            row = account.row
+            row.evicted += len(victims)
+            row.is_draining = is_draining
+            if is_draining:
+                keys.coordination.draining.add(account.prefix)
+            else:
+                keys.coordination.draining.discard(account.prefix)
+            keys.set_row(QUOTA_ROW + account.prefix, cmd.encode(row))
+
+
+def _why_refused(account: Account, added: int, access: Access | None, may_evict: bool) -> str:
+    text = f"{OVER_QUOTA}{brief(account.prefix)} has no room for {added:,} more bytes"
+    if access is None or access.may_read(account.prefix):
+        text += f" ({account.used_bytes:,} of {account.row.max_bytes:,} are used)"
+    if may_evict:
+        return f"{text}, even without all the keys that it may evict"
+    return f"{text}, and a token evicts keys only if it may write that whole prefix" if account.row.evict else text

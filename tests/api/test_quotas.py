@@ -1,0 +1,80 @@
+"""Quotas through the public API."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from replidict import DictFull, NotCommitted, Options, Quota, ReplicatedDict
+from tests.support.clusters import wait_until
+from tests.support.two_programs import node_and_token
+
+PAGE = "x" * 1000
+
+
+def test_a_quota_refuses_only_growth_under_its_prefix(any_dict):
+    """The error names the prefix, and the size is that of `dict_bytes`."""
+    d = any_dict
+    d["up/a"] = PAGE
+    d.set_quota("up/", 2000)
+    assert d.quotas() == (Quota("up/", 2000, False, d.status().dict_bytes, 0),)
+    with pytest.raises(DictFull, match=r"^this write was not applied: the quota .* 'up/' .* of 2,000 .*quota set"):
+        d["up/b"] = PAGE
+    d["other"] = d["up/a"] = PAGE
+    asyncio.run(d.aio.set_quota("up/", None))
+    d["up/b"] = PAGE
+    assert asyncio.run(d.aio.quotas()) == ()
+
+
+def test_the_oldest_write_is_evicted_in_the_revision_of_the_new_one(any_dict):
+    """A watch sees it expire. On a sub-dict, prefixes are relative."""
+    site = any_dict.sub("site/")
+    any_dict.set_quota("other/", 1)
+    site.set_quota("c/", 3000, evict=True)
+    for key in "aba":
+        site[f"c/{key}"] = PAGE
+    with site.watch() as changes:
+        revision = site.set("c/c", PAGE)
+        change = changes.next(60)
+    assert change.revision == revision == site.revision
+    assert [(event.kind, event.key) for event in change.events] == [("set", "c/c"), ("expire", "c/b")]
+    assert list(site) == ["c/a", "c/c"]
+    assert [(each.prefix, each.evicted) for each in site.quotas()] == [("c/", 1)]
+    assert [each.prefix for each in any_dict.quotas()] == ["other/", "site/c/"]
+
+
+def test_a_lowered_quota_is_met_without_further_writes(d):
+    """The leader finishes what one entry can't evict."""
+    d.update({f"c/{n:04}": 0 for n in range(3500)})
+    d.set_quota("c/", d.status().dict_bytes // 1750, evict=True)
+    wait_until(lambda: list(d) == ["c/3498", "c/3499"], "the other keys are evicted")
+
+
+@pytest.mark.parametrize(
+    ("prefix", "size", "evict"),
+    [(b"c/", 1, True), (None, 1, True), ("c/", 1, "no"), *(("c/", n, True) for n in (0, -1, True, 1.5, "1", 2**63))],
+)
+def test_bad_arguments_are_refused(d, prefix, size, evict):
+    """Elsewhere, 0 means no limit. Here it would evict everything."""
+    with pytest.raises(ValueError, match="must be"):
+        d.set_quota(prefix, size, evict=evict)
+
+
+def test_level_5_has_no_quotas(tmp_path):
+    """The error says what is missing."""
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5)) as d:
+        assert d.quotas() == ()
+        with pytest.raises(NotCommitted, match="level"):
+            d.set_quota("c/", 1000, timeout=0.3)
+
+
+def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
+    """An error doesn't show the size of the others, either."""
+    with node_and_token(tmp_path) as (node, token):
+        for prefix in ("ap", "app/c/", "flags/", "other/"):
+            node.set_quota(prefix, 1)
+        with ReplicatedDict.connect(node.status().address, token=token) as d:
+            assert [each.prefix for each in d.quotas()] == ["app/c/", "flags/"]
+            with pytest.raises(DictFull, match=r"'ap' has no room for \d+ more bytes\."):
+                d["app/new"] = 1
