@@ -38,9 +38,8 @@ nav:
       - guides/setups.md
       - guides/fastapi.md
       - guides/examples.md
-      - guides/demo.md
       - guides/coming-from.md
-  - Use:
+  - Guides:
       - guides/reading-and-writing.md
       - guides/types.md
       - guides/watching.md
@@ -49,46 +48,45 @@ nav:
       - guides/coordination.md
       - guides/asyncio.md
       - Several processes: guides/processes.md
-      - Connect from another machine: guides/connect.md
-      - Codecs: guides/codecs.md
-      - guides/busy-programs.md
+      - guides/connect.md
+      - guides/codecs.md
       - guides/errors.md
-      - operations/logging.md
+      - guides/performance.md
       - guides/testing.md
-  - Integrate:
-      - Integrations: guides/integrations.md
-      - Flask and cachelib: guides/cachelib.md
+  - Integrations:
+      - guides/integrations.md
+      - Celery: celery.md
+      - guides/django.md
+      - guides/cachelib.md
       - Rate limits: guides/rate-limits.md
-      - FastMCP: guides/fastmcp.md
-      - Celery beat: celery.md
+      - guides/fastmcp.md
+      - guides/apscheduler.md
       - PostgreSQL and Patroni: guides/patroni.md
-      - reference/http.md
-  - Operate:
+  - Operations:
+      - operations/members.md
+      - operations/security.md
+      - operations/backup.md
       - operations/runbook.md
       - operations/upgrading.md
-      - The command: reference/command.md
-      - Discovery: operations/discovery.md
-      - operations/members.md
-      - operations/backup.md
-      - operations/security.md
-      - reference/options.md
-      - Containers: operations/containers.md
+      - operations/containers.md
+      - operations/logging.md
   - Reference:
-      - replidict: reference/api/replidict.md
-      - Errors: reference/api/errors.md
-      - replidict.aio: reference/api/aio.md
-      - replidict.testing: reference/api/testing.md
-      - replidict.http: reference/api/http.md
-      - replidict.contrib: reference/api/contrib.md
-  - Understand:
+      - reference/api/replidict.md
+      - reference/api/errors.md
+      - reference/api/aio.md
+      - reference/api/testing.md
+      - reference/api/http.md
+      - reference/api/contrib.md
+      - reference/command.md
+      - reference/http.md
+      - reference/options.md
       - reference/limits.md
-      - operations/scale.md
-      - How it works: design.md
-      - Performance: guides/performance.md
       - reference/benchmarks.md
+      - reference/glossary.md
+  - Internals:
+      - design.md
       - internals/simulation.md
       - internals/chaos-tests.md
-      - reference/glossary.md
 
 plugins:
   - search

@@ -22,6 +22,18 @@ class MemberChange:
     """A change to the members that the leader made by itself. Listed in `Status.member_changes`.
 
     Only a cluster whose nodes are started with `discover` makes such changes.
+
+    Among the standbys that are up to date, the leader prefers one that has been healthy for `replace_after`, then one
+    with room on its disk and connections to the voters, then the best zone, and then the highest `leader_priority`. All
+    nodes without a zone count as one zone. A node with `voter=False` is never promoted: restart it without that
+    argument, and call `add_peer`.
+
+    The cluster remembers the last 256 members that it has forgotten. A member that was forgotten before those can't
+    come back with its directory. To keep a forgotten member out, call `remove_peer` with its address.
+
+    A member that is down while another takes over its address is listed as `unknown-ID.invalid:PORT`, which
+    `remove_peer` accepts. If all members are restarted without `discover`, automatic changes end, and all standbys
+    become voters.
     """
 
     index: int

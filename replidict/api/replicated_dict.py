@@ -2074,6 +2074,26 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         A prefix covers the keys, queues, streams and lock names that begin with it. `""` covers everything, including
         keys that are not str. On a sub-dict, the prefixes are under that of the sub-dict.
 
+        Tokens survive a change of the secret. Besides the limits that the manual lists, these apply to each token:
+
+        - After its first 1,000 locks, a lock's name, `info` and holder may have 500 bytes together.
+        - Beyond 4,096 processes that write, or 64 MiB of results that are not acknowledged, the oldest are dropped. A
+          write in flight may then raise `OutcomeUnknown`.
+        - A process is disconnected if it has over 10,000 watches, registrations and copied prefixes, or 12,000 requests
+          for leases, locks and jobs whose answers it hasn't read. So is one that takes the token past 256 MiB of
+          unanswered requests and unread answers on a node.
+        - On each node, 16 processes may have over 1 MiB of unread data. The others then wait, and those that haven't
+          caught up for 5 seconds are disconnected.
+        - A transaction may read 1,000 prefixes or pages. If rechecking them takes over half of a node's time, reads
+          raise `ReadTimeout`.
+        - In a transaction, a key that is read and written counts twice. An increment, a job, or a write with a ttl or
+          lease counts once more. A key that is not a str, bytes or a 64-bit int counts once more for every 2 encoded
+          bytes.
+        - A key that is neither str nor bytes may have 4,096 bytes, and the prefix of a queue or stream 2,000
+          characters.
+        - On each node, it gets 28 connections of the command, 44 `/watch` streams, 14 `/live` streams, 28 MiB of HTTP
+          request bodies, and 64 MiB of unread responses. JSON counts as 16 times its size, up to 16 MiB.
+
         Args:
             name: A name for the token. Errors and the log show this name, never the token.
             read: One or more prefixes that the token may read.
@@ -2157,6 +2177,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         No write with the token is applied after this call has returned. The programs that use it stop with
         `AccessDenied` as soon as their node has learned of this. Their leases, locks and jobs end when their ttl is
         over, but after ten seconds at the latest.
+
+        The values that the token has stored remain. HTTP refuses to convert a huge int, which can pause a node, only
+        while the cluster has tokens. So if the last token was misused, keep another one until you have deleted its
+        values.
 
         Args:
             name: The name of the token.
@@ -2339,6 +2363,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         On a new member, this waits for the cluster's data, for at most the dict's timeout.
 
+        Over the network, the node writes the file before it sends it, so it needs that much room on its own disk.
+        `replidict export` needs none.
+
         Args:
             path: The path of the new file.
 
@@ -2373,6 +2400,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Create a node's directory from a backup or an archive.
 
         The new node is the only member of a new cluster. Open it with the same `path` and `address`.
+
+        Keys keep their values, their order and their revisions. New writes get higher revisions than the old cluster
+        ever used, so an old revision or ETag can't match a different value by accident. The same goes for fencing
+        tokens, and for a second restore of the same backup. These numbers are derived from the current time, so the
+        machine's clock must be right.
 
         Args:
             backup: A backup, an automatic snapshot, a node's directory, or what the members were given as `archive=`.

@@ -2,6 +2,9 @@
 
 A stamp is an extra element at the end of an encoded command, which decoders skip. So it costs no log entry, and the
 state machine never sees it.
+
+A stamp also has the time of the write before it, which makes the end of a quiet second exact, and the cluster's clock,
+which turns old deadlines into wall time.
 """
 
 from __future__ import annotations

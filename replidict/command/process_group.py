@@ -1,5 +1,10 @@
 """Runs the command of `replidict lock` so that its processes can't outlive its lock. Not available on Windows.
 
+A script without a shebang is run by `sh`. Signals that the caller has blocked or ignored stay that way, except SIGPIPE
+and SIGXFSZ. A process of another user can't be killed, so the lock is kept until it has ended, for as long as it can be
+renewed. If this process and the watchdog are killed at the same moment, Linux kills only the command's process group,
+and other systems kill nothing.
+
 Rules:
 
 1. The command leads a new process group, so that one signal reaches most of its processes, as from a terminal.

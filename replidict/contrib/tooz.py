@@ -89,6 +89,11 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
     number of seconds after which the memberships and locks of a dead process expire. By default, the process copies
     only the groups and their members.
+
+    Reads see every completed write, and asynchronous results are already complete when the call returns. Capabilities
+    can be any value that the dict can store. Locks are exclusive or shared, are granted in order, and can have names of
+    any length. The names of groups and members must fit into a key. The leader of a group holds a lock, which
+    `run_watchers` and `run_elect_coordinator` try to acquire.
     """
 
     CHARACTERISTICS = (

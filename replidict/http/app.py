@@ -372,6 +372,13 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
 
     Serve it on its own, or mount it in another application.
 
+    If `d` is a sub-dict, an access token's prefixes still apply to the full keys. If `d` was itself connected with a
+    token, no access tokens are accepted.
+
+    While the cluster has access tokens, an int of over 524,288 bits gets a 406, because converting it would pause the
+    node. An increment with such a result is still applied. With a partial copy, that limit applies only to clients that
+    send an access token.
+
     Args:
         d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
             that it stores, and writes are not validated.

@@ -1,5 +1,8 @@
 """The local history: a node copies its applied log entries to segments, so that its directory is an archive.
 
+The history can add up to two more snapshots, whose names end in `-extra.db`. They never replace a regular snapshot, and
+are deleted if the node needs their room.
+
 Rules:
 
 1. The Raft log keeps an entry until a synced segment has it. So a crash leaves no gap, and closing has nothing to do.

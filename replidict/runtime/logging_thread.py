@@ -1,4 +1,8 @@
-"""Logs from a node's threads without running logging handlers in them, and limits repeated lines."""
+"""Logs from a node's threads without running logging handlers in them, and limits repeated lines.
+
+Each record keeps its original time and thread name. If too many pile up behind a slow handler, further ones are
+dropped, and a warning says how many. Handlers may use the dict themselves.
+"""
 
 from __future__ import annotations
 

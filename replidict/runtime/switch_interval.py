@@ -8,6 +8,10 @@ The interval belongs to the whole process, so these rules are strict:
    go, and in a forked child.
 
 Only the threads of nodes call these functions, so no signal handler can need the lock.
+
+Code that saves the interval and sets it again later may have saved the lowered value, which then counts as the
+program's own. Nothing changes under gevent, or on a free-threaded build. The default of 1 ms is a compromise: 0.2 ms
+makes calls faster beside threads that only compute, but a threaded web server then serves about a fifth fewer requests.
 """
 
 from __future__ import annotations

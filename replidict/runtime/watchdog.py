@@ -3,6 +3,10 @@
 A stuck thread can't report anything, and the node's last known role may have been wrong for a long time. So another
 thread looks at it regularly.
 
+Shutdown does not wait for a stuck node. `close()` logs an error and returns, and the directory stays locked until the
+process ends or the disk responds. `replidict serve` exits with status 5. If anything else blocks its shutdown for 20
+seconds, it exits with status 1. Neither loses an acknowledged write.
+
 Rules:
 
 1. The thread is stuck if it stays at one place of this package, in one turn of its loop, for `stuck_after` seconds.

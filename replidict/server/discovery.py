@@ -3,6 +3,9 @@
 Until the node is a member, this thread does the networking for `raft.founding`. Afterwards, it looks for other
 clusters, and for members of its own cluster that the node doesn't know.
 
+A function that is given as `discover` is called up to ten times a second while the node is new, and every five seconds
+once it is a member. A call that hangs is repeated after 20 seconds.
+
 Rules:
 
 1. Only the node's thread runs the `Newcomer`, so a promise never overlaps with becoming a member.

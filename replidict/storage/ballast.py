@@ -1,5 +1,8 @@
 """The ballast file, which holds a node's reserve of disk space so that other programs can't take it.
 
+A program that writes at the very moment of a release can still take the space. The node then stops with a
+`StorageError`, and has lost nothing that it acknowledged.
+
 Rules:
 
 1. The file has no content. Its space counts as free for the node (see `directory.reserve_of`).

@@ -10,6 +10,10 @@ binding `tls-server-end-point` (RFC 5929), as in SCRAM-SHA-256-PLUS.
 From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives two keys for each side. One is for the
 proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused.mac`, which is computed in the same
 way.
+
+The `Hello` frames are not encrypted. They show the ids of the cluster and the node, the node's address and release, the
+length of its log, and the public id of a token. Somebody who intercepts a connection can also try to guess the secret
+offline, so it must be a random one.
 """
 
 from __future__ import annotations

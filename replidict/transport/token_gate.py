@@ -1,5 +1,10 @@
 """Decides whether a node goes on with the handshake of a token's holder, and limits what its processes can occupy.
 
+A node has no verifier for a token that it doesn't know, so it signs the refusal with the cluster's random identity,
+which programs learn when they connect. So a node of another cluster at a reused address can't stop a running program. A
+second signature, with the part of the identity that `restore` and `recover` keep, tells a program that its cluster was
+replaced.
+
 Rules:
 
 1. A node that doesn't know a token may merely lag behind the entry that created it. So it refuses the token only once
