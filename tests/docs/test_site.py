@@ -73,7 +73,7 @@ def test_every_adapter_is_in_the_reference() -> None:
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")
-        if file.stem not in ("entries", "keys", "opened", "calls", "settings")  # shared by the adapters
+        if file.stem not in ("entries", "keys", "opened", "calls", "settings", "quota")  # shared by the adapters
         and file.stem not in ("patroni_config", "patroni_launchers")  # used through patroni.yml and the commands
         for name in re.findall(r"^(?:class|def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
     ]
