@@ -83,7 +83,7 @@ nav:
       - reference/limits.md
       - reference/benchmarks.md
       - reference/glossary.md
-  - Internals:
+  - How it works:
       - design.md
       - internals/simulation.md
       - internals/chaos-tests.md

@@ -95,8 +95,9 @@ class RemovedError(NotCommitted, ClosedError):
 
 
 class DictFull(NotCommitted):
-    """The write was not applied, because it would take the dict past `Options.max_dict_bytes`, or a prefix past its
-    quota (see `ReplicatedDict.set_quota`).
+    """The write was not applied, because it would take the dict past its size limit, or a prefix past its quota.
+
+    See `Options.max_dict_bytes` and `ReplicatedDict.set_quota`.
 
     Reading, deleting, locking and finishing jobs still work, and so does any write that doesn't make the dict larger.
     Delete keys, or give the members more memory or a higher limit, then write again.
