@@ -2423,7 +2423,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Make the keys of this dict or sub-dict what they were in an earlier state.
 
         Keys that were added since are deleted, and keys outside a sub-dict are not touched. This uses ordinary writes.
-        It is not atomic, and if it fails, it can be repeated.
+        It is not atomic, and if it fails, it can be repeated. Quotas stay as they are, and `DictFull` is raised if
+        the earlier keys exceed one.
 
         Keys get their old deadlines, and jobs come back as jobs. A key that has a lease now is left alone. One that had
         a lease, or would have expired by now, doesn't come back, and is deleted if it has another value now.

@@ -587,8 +587,11 @@ class KeyMap:
                 self.quotas.before_removal(item)
         return removed
 
-    def evict(self, victims: Mapping[Hashable, Item]) -> None:
-        """Remove keys as part of the current revision, which has not settled yet. Readers see them go one by one."""
+    def evict(self, victims: Mapping[Hashable, Item], size: int) -> None:
+        """Remove keys as part of the current revision, before its other changes become visible. The caller has
+        subtracted them from their quota. `size` includes their ttls, and none of them is a job."""
+        leases = self.coordination.leases
+        self.item_bytes -= size
         for key, item in paced(victims.items()):
             if self._views:
                 self._views.keep(key, item, None)
@@ -596,19 +599,24 @@ class KeyMap:
             del self.items[key]
             if self.key_index is not None:
                 self._note([(key, item.key, False)])
-            self.note_removal(item, "expire")
+            if item.position in leases.expiring:
+                leases.detach(item.position)
+                self.item_bytes += self.weights.expiry  # `item_bytes` has no ttls
+            change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "expire", item.revision)
+            self._changes.rows.append(change)
+            self._events.append(change)
 
     def set_row(self, name: str, data: bytes | None) -> None:
         """Record that a system row has changed, or has been removed."""
         self._changes.system_rows[name] = data
 
-    def note_removal(self, item: Item, kind: Literal["delete", "expire"] = "delete") -> None:
+    def note_removal(self, item: Item) -> None:
         """Record that the current revision removes the key of this item. This does not change the map."""
         if self.quotas:
             self.quotas.before_removal(item)
         self.coordination.forget_keys((item.position,))
         self.item_bytes -= self.weights.key(item.stored_key) + len(item.value)
-        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, kind, item.revision)
+        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "delete", item.revision)
         self._changes.rows.append(change)
         self._events.append(change)
 

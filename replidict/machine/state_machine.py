@@ -430,13 +430,13 @@ class StateMachine(KeyMap):
                     return f"DictFull: {refused}"
         if type(self._limited_by) is SizeLimit:
             op = self._limited_by.admit(self, op, growth, sum(freed for _, _, freed, _ in evictions), self._may_write)
-        began_at = self.revision
-        result = _PERFORM[type(op)](self, op)
-        if evictions and (self.revision != began_at or isinstance(op, cmd.Expire)):  # a new ttl makes no revision
-            self._evictor.evict(evictions, began_at)
-        if quotas:
-            quotas.settle(self.items)
-        return result
+        if quotas and evictions:
+            quotas.make_room = partial(self._evictor.evict, evictions, self.revision)
+        try:
+            return _PERFORM[type(op)](self, op)
+        finally:
+            if quotas:
+                quotas.settle(self.items)
 
     def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
         had_one = self._evictor.set_quota(op)

@@ -9,6 +9,8 @@ Rules:
 3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
    command is small, so that it holds up no other write.
 4. The present values are read a few at a time and not kept, so that only the earlier state has to fit into memory.
+5. Quotas stay as they are. If the earlier keys exceed one that evicts, nothing is written, because they would evict
+   each other.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from replidict.copy.calls import Prepared
 from replidict.copy.effects import Row
 from replidict.copy.queries import Count, Find, Pairs, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import ReplidictError
+from replidict.errors import DictFull, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.work import weight_of
@@ -28,7 +30,10 @@ from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import DIGITS
+from replidict.machine.size.quotas import Account, QuotaRow, QuotaTable, key_in
+from replidict.machine.size.weights import weights_at
 from replidict.machine.state_machine import StateMachine
+from replidict.operations import quotas
 from replidict.operations.answers import asking
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
@@ -158,6 +163,7 @@ class Reverting:
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix))
+        yield from self._check_quotas(waiter, seconds)
         done, total = 0, len(self.differences)
         try:
             for part, size in self._parts():
@@ -169,6 +175,25 @@ class Reverting:
             if done:
                 error.add_note(f"{done:,} of {total:,} keys were reverted before that. It is safe to revert again")
             raise
+
+    def _check_quotas(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Raise `DictFull` if keys are to be written under an evicting quota that the earlier keys exceed (rule 5)."""
+        present = yield from quotas.listed(waiter, seconds, "")
+        if not any(each.evict for each in present):
+            return
+        past, now = self._past, self._past_now()
+        accounts = [Account(each.prefix, QuotaRow(each.max_bytes, evict=False)) for each in present]
+        table = QuotaTable(accounts, past.coordination, weights_at(waiter.copy.feature_level.current))
+        keys = [key for key in past.keys_under(self._keyspace.prefix) if self._can_come_back(past.items[key], now)]
+        table.take_over(None, keys, past.items)
+        written = {table.account_of(key_in(each.then)) for each in self.differences if each.then}
+        for quota, account in zip(present, accounts, strict=True):
+            if quota.evict and account in written and account.used_bytes > quota.max_bytes:
+                raise DictFull(
+                    f"nothing was reverted, because the earlier keys that begin with {brief(quota.prefix)} need "
+                    f"{account.used_bytes:,} bytes, and would evict each other: raise the quota of "
+                    f"{quota.max_bytes:,} bytes with `replidict quota set`, or revert another prefix"
+                )
 
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
         most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)

@@ -78,6 +78,8 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
     ("set", ("a", 1), {"timeout": -1}),
     ("add", ("a", 2), {}),
     ("add", ("c", 3), {}),
+    ("set_quota", ("cache/", 1000), {"evict": True}),
+    ("quotas", (), {}),
     ("compare_and_set", ("c", 3, 4), {}),
     ("compare_and_set", ("c", 3, 5), {}),
     ("replace", ("c", 6), {"revision": 4}),

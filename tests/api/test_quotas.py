@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from replidict import DictFull, NotCommitted, Options, Quota, ReplicatedDict
+from replidict import Archive, DictFull, NotCommitted, Options, Quota, ReplicatedDict
 from tests.support.clusters import wait_until
 from tests.support.two_programs import node_and_token
 
@@ -38,7 +38,7 @@ def test_the_oldest_write_is_evicted_in_the_revision_of_the_new_one(any_dict):
         revision = site.set("c/c", PAGE)
         change = changes.next(60)
     assert change.revision == revision == site.revision
-    assert [(event.kind, event.key) for event in change.events] == [("set", "c/c"), ("expire", "c/b")]
+    assert [(event.kind, event.key) for event in change.events] == [("expire", "c/b"), ("set", "c/c")]
     assert list(site) == ["c/a", "c/c"]
     assert [(each.prefix, each.evicted) for each in site.quotas()] == [("c/", 1)]
     assert [each.prefix for each in any_dict.quotas()] == ["other/", "site/c/"]
@@ -78,3 +78,62 @@ def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
             assert [each.prefix for each in d.quotas()] == ["app/c/", "flags/"]
             with pytest.raises(DictFull, match=r"'ap' has no room for \d+ more bytes\."):
                 d["app/new"] = 1
+
+
+def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
+    """Also within a batch, while a quota is draining, and when the replay keeps its values in a file."""
+    monkeypatch.setattr("replidict.machine.size.eviction.PIECE", 2)
+    monkeypatch.setattr("replidict.archive.value_file.MEMORY_BYTES", 0)
+    content, states = {}, {}
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
+        d.set_quota("c/", 20_000, evict=True)
+        wait_until(lambda: d.status().archive_lag == 0, "the archive has begun")
+        with d.watch() as changes:
+            for future in [d.submit(f"c/{n * n % 23}", PAGE * (1 + n % 3)) for n in range(30)]:
+                future.result(60)
+            for key in list(d):
+                d.expire(key, 3600)
+            d.set_quota("c/", 4000, evict=True)
+            wait_until(lambda: d.quotas()[0].used_bytes <= 4000, "the quota is met")
+            last = d.set("c/last", PAGE)
+            while last not in states:
+                change = changes.next(60)
+                content |= {event.key: event.value if event.kind == "set" else None for event in change.events}
+                states[change.revision] = {key: value for key, value in content.items() if value}
+        assert states[last] == dict(d)
+    archive = Archive(tmp_path / "archive")
+    assert {revision: dict(archive.at(revision)) for revision in states} == states
+
+
+@pytest.mark.parametrize("source", ["d", "backup", "archive"])
+def test_quotas_survive_a_restart_and_a_restore(tmp_path, source):
+    """So do their counters and their order of eviction."""
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
+        d.set_quota("c:\0é/", 3000, evict=True)
+        for key in "abcb":
+            d[f"c:\0é/{key}"] = PAGE
+        before = d.quotas()
+        d.backup(tmp_path / "backup")
+    if source != "d":
+        ReplicatedDict.restore(tmp_path / source, tmp_path / "restored")
+    with ReplicatedDict(tmp_path / ("d" if source == "d" else "restored"), timeout=60) as d:
+        assert d.quotas() == before
+        (cache := d.sub("c:\0é/"))["d"] = PAGE
+        assert list(cache) == ["b", "d"]
+
+
+def test_revert_brings_evicted_keys_back_only_if_they_fit(d, tmp_path):
+    """It leaves quotas as they are, and doesn't report success for keys that would be evicted again."""
+    for key in "abc":
+        d[f"c/{key}"] = PAGE
+    size = d.status().dict_bytes
+    d.backup(tmp_path / "backup")
+    past = Archive(tmp_path / "backup").at()
+    d.set_quota("c/", size - 1, evict=True)
+    for view in (d, d.sub("c/")):
+        with pytest.raises(DictFull, match="raise the quota"):
+            view.revert(past)
+    assert list(d) == ["c/b", "c/c"]
+    d.set_quota("c/", size, evict=True)
+    d["c/new"] = PAGE * 2
+    assert d.revert(past) == (2, 0, 1) and dict(d) == dict(past)

@@ -68,7 +68,7 @@ class WatchChecks:
             else:
                 told = self._done(operation, result)
             if told is not None:
-                self.truth.append(told)
+                self.truth.append([self._removed(key, "expire") for key in self._expiring(ended)] + told)
         self._expired(ended)
         if revision != len(self.truth) - 1:
             raise Violation(
@@ -78,8 +78,13 @@ class WatchChecks:
     def _expired(self, events: list[KeyChange]) -> None:
         """Record the next revisions, as long as they are expiries. `CoordinationChecks` makes sure that none is
         early."""
-        while keys := [each.key for each in events if each.revision == len(self.truth) and each.kind == "expire"]:
-            self.truth.append([self._removed(canonical_key(key), "expire") for key in keys])
+        while {each.kind for each in events if each.revision == len(self.truth)} == {"expire"}:
+            self.truth.append([self._removed(key, "expire") for key in self._expiring(events)])
+
+    def _expiring(self, events: list[KeyChange]) -> list[Hashable]:
+        """Return the keys that expire or are evicted in the next revision."""
+        revision = len(self.truth)
+        return [canonical_key(each.key) for each in events if each.revision == revision and each.kind == "expire"]
 
     def _done(self, operation: cmd.Operation, result: cmd.Result) -> list[Told] | None:
         """Return the changes made by an operation with this result, or None if it changed nothing."""

@@ -4,8 +4,8 @@ Rules:
 
 1. An operation needs room if it would leave a quota's keys both larger than before and larger than the quota. A new ttl
    for an existing key and a job's error are never refused, because they are ways to make room.
-2. Victims are chosen before the operation, and removed after it, in its revision. So an operation that is refused, or
-   whose conditions are not met, evicts nothing. Its own keys are never victims.
+2. Victims are chosen before the operation, and removed in its revision, just before it stores its first key. So an
+   operation that is refused, or whose conditions are not met, evicts nothing. Its own keys are never victims.
 3. One log entry evicts `PIECE` keys at most, and one more for each key that it writes. If that is not enough, the quota
    is *draining*: the leader appends `Tick` entries, each of which evicts another piece.
 4. A token's operation evicts, or starts the draining, only if the token may write the quota's whole prefix.
@@ -76,6 +76,7 @@ class Evictor:
             old.row.max_bytes = op.max_bytes
         else:
             new = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, old.row.evicted if old else 0))
+            keys.coordination.draining.discard(op.prefix)
             self._use([*others.values(), new], keys.quotas, op.prefix)
         if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
             self._shrink(keys.quotas, account)
@@ -95,6 +96,9 @@ class Evictor:
 
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
         """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` is its token's."""
+        if len(growth) == 1:
+            account = table.account_of(*growth)
+            return [only] if account and (only := self._make_room(table, account, growth, access)) else []
         shares: dict[Account, KeyGrowth] = {}
         for key in paced(growth):
             if account := table.account_of(key):
@@ -147,18 +151,20 @@ class Evictor:
     def evict(self, evictions: list[Eviction], began_at: int) -> None:
         """Remove and count victims. If the revision is still `began_at`, they get a revision of their own."""
         keys = self._keys
-        for account, victims, _, is_draining in evictions:
+        for account, victims, size, is_draining in evictions:
             if victims:
                 if keys.revision == began_at:
                     keys.revision += 1
-                keys.evict(victims)
+                account.used_bytes -= size
+                account.evictable_bytes -= size
+                for item in paced(victims.values()):
+                    account.evictable.discard(item)
+                keys.evict(victims, size)
             row = account.row
             row.evicted += len(victims)
-            row.is_draining = is_draining
-            if is_draining:
-                keys.coordination.draining.add(account.prefix)
-            else:
-                keys.coordination.draining.discard(account.prefix)
+            if row.is_draining != is_draining:
+                row.is_draining = is_draining
+                keys.coordination.draining ^= {account.prefix}
             keys.set_row(QUOTA_ROW + account.prefix, cmd.encode(row))
 
 

@@ -31,11 +31,33 @@ KeyGrowth: TypeAlias = dict[Hashable, tuple[int, int]]
 
 def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
     """Return what an operation would do to the size if its conditions were met."""
+    if type(op) is cmd.Put:
+        key = canonical_key(op.key)
+        return {key: _growth_of_put(keys, key, op.key, op.value)}
     if type(op) in ADD_NOTHING:
         return {}
+    if type(op) is cmd.Update:
+        pairs = zip(paced(canonical_keys(op.named_keys())), op.items, strict=True)
+        found = {key: _growth_of_put(keys, key, encoded, value) for key, (encoded, value) in pairs}
+        if len(found) == len(op.items):  # otherwise it stores a key twice
+            return found
     growth = Growth(keys)
     growth.plan(op)
     return growth.by_key()
+
+
+def _growth_of_put(keys: KeyMap, key: Hashable, encoded: bytes, value: bytes) -> tuple[int, int]:
+    """A fast path for the most common write, which stores one value without a ttl."""
+    item = keys.items.get(key)
+    if item is None:
+        return _weigh_new_key(keys, key, encoded) + len(value), 0
+    return len(value) - len(item.value) - keys.weights.expiry * (item.position in keys.coordination.leases.expiring), 0
+
+
+def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
+    """Return the size of a new key without its value. If it is named like an entry of a queue, it becomes a job."""
+    size, queues = keys.weights.key(compact_key(key, encoded)), keys.coordination.queues.indexes
+    return size + JOB_BYTES if queues and type(key) is str and key[:-DIGITS] in queues and is_numbered(key) else size
 
 
 def total_of(growth: KeyGrowth) -> tuple[int, int]:
@@ -151,8 +173,7 @@ class Growth:
         """Record a new value. If `expires` is None, the key keeps its ttl or lease."""
         present = self._present(key)
         if present is None:
-            becomes_job = type(key) is str and key[:-DIGITS] in self._queues.indexes and is_numbered(key)
-            present = _Cost(self._weigh_key(key, encoded) + JOB_BYTES * becomes_job, 0, False)
+            present = _Cost(_weigh_new_key(self._keys, key, encoded), 0, False)
         self._planned[key] = _Cost(present.key, len(value), present.expires if expires is None else expires)
 
     def _present(self, key: Hashable) -> _Cost | None:

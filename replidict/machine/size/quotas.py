@@ -13,7 +13,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 
 import msgspec
 
@@ -76,6 +76,8 @@ class QuotaTable:
 
     def __init__(self, accounts: Iterable[Account], coordination: CoordinationState, weights: Weights) -> None:
         self.accounts = {account.prefix: account for account in sorted(accounts, key=lambda each: each.prefix)}
+        self.make_room: Callable[[], None] | None = None
+        """Evicts keys for the current operation. It is called once, when that begins to change keys."""
         self._expiring, self._jobs = coordination.leases.expiring, coordination.queues.jobs
         self._weigh_key, self._expiry_bytes = weights
         self._changing: dict[str, Account] = {}  # the keys that have been subtracted (rule 3)
@@ -121,6 +123,9 @@ class QuotaTable:
 
     def before_change(self, key: Hashable, present: Item | None) -> None:
         """Subtract a key whose value, ttl or lease is about to change. `settle` adds it again."""
+        if self.make_room:
+            self.make_room()
+            self.make_room = None
         if type(key) is str and key not in self._changing and (account := self.account_of(key)):
             self._changing[key] = account
             if present is not None:
@@ -138,6 +143,7 @@ class QuotaTable:
             if key in items:
                 self._add(account, key, items[key])
         self._changing.clear()
+        self.make_room = None
 
     def resize_job(self, job: JobRecord, added: int) -> None:
         """Count a job that was added or removed, or whose error has changed."""

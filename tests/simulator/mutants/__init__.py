@@ -40,6 +40,7 @@ from tests.simulator.mutants import (
     log,
     members,
     partial_copies,
+    quotas,
     state,
     watches,
 )
@@ -62,6 +63,7 @@ __all__ = [
     "log",
     "members",
     "partial_copies",
+    "quotas",
     "state",
     "watches",
     "without",

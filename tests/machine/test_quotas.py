@@ -1,0 +1,265 @@
+"""Quotas in the state machine: a model that counts from scratch, and the bound on the work of one entry."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import chain
+from random import Random
+from typing import get_args
+
+import pytest
+
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode, encode_key
+from replidict.machine.coordination import PIECE
+from replidict.machine.equality import canonical_key
+from replidict.machine.queues import JOB_BYTES, key_of
+from replidict.machine.size import eviction, write_order
+from replidict.machine.size.growth import ADD_NOTHING
+from replidict.machine.size.total import size_of
+from tests.support.state_machine import NONCE, apply_next, batch, do, opened, perform, reloaded, results
+
+LEASE = 1
+PREFIXES = ["", "c/", "c/in/", "c/q/", "d"]
+TOKENS = {"wide": ("c/", "d"), "narrow": ("c/in/", "c/1", "c/q/")}
+KEYS = [f"{prefix}{name}" for prefix in ("c/", "c/in/", "d", "e") for name in "1234é"]
+KEYS += [7, "c/\ud800", "c/q/.schedules/nightly", key_of("c/q/", 2), key_of("c/s/", 1)]
+
+
+def put(key, size=1):
+    return cmd.Put(encode_key(key), bytes(size))
+
+
+def prepared(*operations):
+    machine = opened()
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
+    perform(machine, cmd.OpenLease(LEASE, 10**9), cmd.Acquire("c/lock", 99, LEASE, False, 0, False, "", ""))
+    perform(machine, *(cmd.CreateToken(name, name, b"", (), write, None) for name, write in TOKENS.items()))
+    perform(machine, cmd.AdoptEntries("c/q/", True), *operations)
+    return machine
+
+
+def growing(random, machine):
+    """Return one random operation of each kind that can add data."""
+    pick = random.choice
+
+    def pair():
+        return encode_key(pick(KEYS)), encode(pick([1, 2**70, "v" * 300, "v" * 900, "v" * 2500]))
+
+    key, value = pair()
+    item, ttl, now, one = machine.items.get(canonical_key(key)), pick([None, 50, 500]), pick([1, 100]), encode(2**40)
+    entries = [
+        cmd.Append("c/s/", value, pick([None, 1, 2])),
+        cmd.PutJob("c/q/", value, 0, pick([0, 50])),
+        cmd.PutUniqueJob("c/q/", value, 0, 0, pick("xy")),
+    ]
+    stores = [
+        cmd.Put(key, value),
+        cmd.Add(key, value),
+        cmd.CompareAndSet(key, item.value if item else one, value),
+        cmd.Replace(key, value, item.revision if item else 1),
+    ]
+    parts = [
+        [cmd.Put(*pair())], [cmd.Delete(key)], [cmd.Rewrite(key, value)], [cmd.Increment(pair()[0], one, one)],
+        [cmd.DatedPut(cmd.Put(*pair()), 50, None, now)], [cmd.Expiring(cmd.Put(*pair()), ttl, pick([None, LEASE]))],
+        [cmd.Enqueue(pick(entries))],
+        [put(key_of("c/q/", 900)), cmd.ImportJob("c/q/", 900, 0, 0, 1, False, "z", "error")],
+    ]  # fmt: skip
+    writes, checks = [*chain(*random.sample(parts, 3))], pick([[], [(key, None)]])
+    return [
+        *entries, *stores,
+        cmd.SetDefault(key, value), cmd.Update([pair(), pair(), pair()]),
+        cmd.Increment(key, one, one), cmd.IncrementExpiring(key, one, one, 50),
+        cmd.DatedIncrement(key, one, one, ttl, now), cmd.DatedAdd(key, value, ttl, now),
+        cmd.Expire(key, ttl), cmd.DatedExpire(key, ttl, now),
+        cmd.Expiring(pick(stores), ttl, pick([None, LEASE, 9])), cmd.Fenced("c/lock", pick([1, 2]), pick(stores)),
+        cmd.Transact(checks, writes), cmd.TransactUnder(checks, writes, ranges=[], read_at=0),
+    ]  # fmt: skip
+
+
+def any_operation(random, machine):
+    pick, draw = random.choice, random.random()
+    if draw < 0.08:
+        return cmd.SetQuota(pick(PREFIXES), pick([None, 1200, 3000, 6000]), random.random() < 0.8)
+    if draw < 0.25:
+        job = encode_key(key_of("c/q/", machine.coordination.queues.series["c/q/"].last))
+        return pick([
+            cmd.Pop(encode_key(pick(KEYS))), cmd.DeletePrefix("c/q/"), cmd.DeletePrefix("c/s/"),
+            cmd.TakeJob("c/q/", 1, LEASE, False), cmd.EndAttempt(1, 0, "error"), cmd.FinishJob(job, 1),
+            pick([cmd.Clear(), cmd.PopItem(), cmd.DeletePrefix("c/in/")]),
+        ])  # fmt: skip
+    operation = pick(growing(random, machine))
+    return cmd.AsToken(pick([*TOKENS]), operation) if draw > 0.8 else operation
+
+
+class Model:
+    """Says what quotas should do, by looking at a dict that has none."""
+
+    def __init__(self):
+        self.quotas, self.evicted = {}, Counter()
+
+    def owner(self, key):
+        return max((each for each in self.quotas if type(key) is str and key.startswith(each)), key=len, default=None)
+
+    def sizes(self, machine, prefix):
+        """Return the size of each key of a quota, oldest first."""
+        found, state = {}, machine.coordination
+        for key, item in sorted(machine.items.items(), key=lambda pair: (pair[1].revision, pair[1].position)):
+            if self.owner(key) == prefix:
+                job = state.queues.jobs.get(item.position)
+                found[key] = machine.weights.weigh([item]) + (JOB_BYTES + job.text_bytes if job else 0)
+                found[key] += machine.weights.expiry * (item.position in state.leases.expiring)
+        return found
+
+    def used(self, machine, prefix):
+        return sum(self.sizes(machine, prefix).values())
+
+    def shrink(self, machine, prefix, spared):
+        """Return the victims of a quota, and whether it is met without them."""
+        most, evicts = self.quotas[prefix]
+        victims, excess = [], self.used(machine, prefix) - most
+        for key, size in self.sizes(machine, prefix).items():
+            has_lease = machine.items[key].position in machine.coordination.leases.open[LEASE].keys
+            if evicts and excess > 0 and not (has_lease or key in spared or key.startswith(("c/q/", "c/s/"))):
+                victims.append(key)
+                excess -= size
+        return victims, excess <= 0
+
+    def victims(self, operation, before, after):
+        """Return the keys that an operation evicts, or None if it is refused."""
+        if isinstance(operation, cmd.SetQuota):
+            self.quotas[operation.prefix] = operation.max_bytes, operation.evict
+            if operation.max_bytes is None:
+                del self.quotas[operation.prefix], self.evicted[operation.prefix]
+                if not before.quotas or operation.prefix not in before.quotas.accounts:
+                    return []
+            owner = self.owner(operation.prefix)
+            return [] if owner is None else self.shrink(after, owner, ())[0]
+        rights = TOKENS[operation.token_id] if isinstance(operation, cmd.AsToken) else ""
+        own = {canonical_key(part.key) for part in cmd.parts_of(operation) if hasattr(part, "key")}
+        own |= {key for key, item in after.items.items() if item.revision > before.revision}
+        timed = (expiring(after) - expiring(before)) & before.items.keys()
+        victims = []
+        for prefix, (most, _) in self.quotas.items():
+            growth = self.used(after, prefix) - self.used(before, prefix)
+            if growth > 0 and self.used(after, prefix) > most and type(operation) not in ADD_NOTHING:
+                chosen, fits = self.shrink(after, prefix, own)
+                if fits and prefix.startswith(rights):
+                    victims += chosen
+                elif growth > before.weights.expiry * sum(self.owner(key) == prefix for key in timed):
+                    return None
+        return victims
+
+
+def expiring(machine):
+    return {each.key for each in machine.coordination.leases.expiring.values()}
+
+
+def accounts(machine):
+    return machine.quotas.accounts if machine.quotas else {}
+
+
+def copied(machine):
+    machine.take_changes()
+    machine.take_events()
+    return reloaded(machine)
+
+
+@pytest.fixture
+def short_runs(monkeypatch):
+    monkeypatch.setattr(write_order, "RUN", 2)
+
+
+def test_the_model_tries_every_operation_that_adds_data():
+    """A new operation must be added to `growing`."""
+    assert {*map(type, growing(Random(0), prepared()))} == {*get_args(cmd.OwnOperation)} - ADD_NOTHING
+
+
+@pytest.mark.usefixtures("short_runs")
+@pytest.mark.parametrize("seed", range(5))
+def test_quotas_do_what_the_model_says(seed):
+    """An operation is refused whole, or does what it would without quotas, and evicts old keys in its revision."""
+    random, machine, model, seen = Random(seed), prepared(), Model(), set()
+    for step in range(400):
+        apply_next(machine, cmd.encode(cmd.Tick(step * 3)))
+        operation, before, free = any_operation(random, machine), copied(machine), copied(machine)
+        perform(free, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))
+        sets_quota = isinstance(operation, cmd.SetQuota)
+        expected = operation.prefix in model.quotas if sets_quota else do(free, operation)
+        victims, result = model.victims(operation, before, free), do(machine, operation)
+        if victims is None:
+            seen.add("refused")
+            assert str(result).startswith("DictFull: the quota"), operation
+            assert (machine.items, machine.revision) == (before.items, before.revision)
+        else:
+            assert result == expected, operation
+            assert machine.items == {key: item for key, item in free.items.items() if key not in victims}, operation
+            assert machine.revision == max(free.revision, before.revision + bool(victims))
+            events = {canonical_key(each.key): (each.kind, each.revision) for each in chain(*machine.take_events())}
+            for key in victims:
+                seen.add("evicted")
+                assert events[key] == ("expire", machine.revision)
+                model.evicted[model.owner(key)] += 1
+        assert {prefix: (each.used_bytes, each.row.evicted) for prefix, each in accounts(machine).items()} == {
+            prefix: (model.used(machine, prefix), model.evicted[prefix]) for prefix in model.quotas
+        }
+        assert size_of(machine) == sum(model.used(machine, prefix) for prefix in (None, *model.quotas))
+    assert seen == {"refused", "evicted"}
+
+
+@pytest.mark.usefixtures("short_runs")
+@pytest.mark.parametrize("seed", range(3))
+def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
+    """That includes batches, the dict's own limit, and quotas that are in the middle of draining."""
+    monkeypatch.setattr(eviction, "PIECE", 1)
+    random, machine = Random(seed), prepared()
+    apply_next(machine, cmd.encode(cmd.SetLimits({"node": 15_000})))
+    for step in range(300):
+        operations = [any_operation(random, machine) for _ in range(random.randint(1, 5))]
+        found = []
+        for each in (copied(machine), machine):
+            outcome = perform(each, *operations) if step % 5 else apply_next(each, cmd.encode(cmd.Tick(step * 9)))
+            each.take_changes()
+            derived = [(a.used_bytes, a.evictable_bytes, [*a.evictable]) for a in accounts(each).values()]
+            found.append((outcome, each.digest(), each.coordination.draining, derived))
+        assert found[0] == found[1]
+
+
+def full_cache(keys):
+    machine = prepared(cmd.Update([(encode_key(f"c/{n:04}"), b"1") for n in range(keys)]))
+    do(machine, cmd.SetQuota("c/", size_of(machine), True))
+    return machine
+
+
+@pytest.mark.parametrize("operation", [cmd.SetQuota("c/", 2000, True), put("c/large", 900_000)])
+def test_ticks_finish_what_one_entry_may_not_evict(operation):
+    """Meanwhile, a write succeeds, and only makes room for itself."""
+    machine = full_cache(3500)
+    account = accounts(machine)["c/"]
+    do(machine, operation)
+    assert PIECE <= (evicted := account.row.evicted) <= PIECE + 1
+    do(machine, put("c/next"))
+    for ticks in range(3):
+        assert machine.coordination.needs_tick and account.row.evicted == evicted + 1 + ticks * PIECE
+        apply_next(machine, cmd.encode(cmd.Tick(0)))
+    assert not machine.coordination.needs_tick and 0 <= account.row.max_bytes - account.used_bytes < 267
+    assert {"c/next", *map(canonical_key, operation.named_keys())} <= machine.items.keys()
+
+
+def test_evicted_keys_make_room_in_a_full_dict():
+    """But a write that the dict's limit refuses evicts nothing."""
+    machine = full_cache(3)
+    apply_next(machine, cmd.encode(cmd.SetLimits({"node": size_of(machine)})))
+    assert do(machine, put("c/next")) == machine.revision
+    assert do(machine, cmd.Transact([], [put("c/more"), put("other")])).startswith("DictFull: it has")
+    assert list(machine.items) == ["c/0001", "c/0002", "c/next"]
+
+
+def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
+    """Not even through a `Tick`, after it has exceeded the quota with a ttl."""
+    machine = prepared(put("c/other"), put("c/in/own"))
+    do(machine, cmd.SetQuota("c/", size_of(machine), True))
+    session = apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "narrow"))).session
+    refused, timed = results(machine, batch(1, put("c/in/x"), cmd.Expire(encode_key("c/in/own"), 50), session=session))
+    apply_next(machine, cmd.encode(cmd.Tick(1)))
+    assert "whole prefix" in refused and timed is True and list(machine.items) == ["c/other", "c/in/own"]

@@ -1,0 +1,81 @@
+"""Scenarios in which quotas evict keys (see `scenarios`)."""
+
+from __future__ import annotations
+
+from random import Random
+
+from replidict.copy.proposals import Write
+from replidict.machine import commands as cmd
+from replidict.machine.size import eviction
+from replidict.storage import state_table
+from replidict.testing.simulator.loop import Violation
+from tests.simulator import limits
+from tests.simulator.checked_cluster import Cluster
+from tests.simulator.scenarios import a_leader, put, until
+
+
+def _set_quota(cluster: Cluster, prefix: str, max_bytes: int) -> None:
+    write = Write(cmd.SetQuota(prefix, max_bytes, True), 100, lambda: None)
+    a_leader(cluster).node.proposals.submit(write)
+    until(cluster, lambda: write.result is not None, "the quota is set")
+
+
+def _churn(cluster: Cluster, random: Random, count: int) -> None:
+    """Write new and existing keys, so that the order of writing differs from that of insertion."""
+    first = a_leader(cluster)
+    for number in range(count):
+        put(first, number, "x" * random.randrange(300), f"{random.choice(['c/', 'c/in/'])}{random.randrange(20)}")
+        cluster.loop.run_until(cluster.loop.now + 0.02)
+
+
+def _compare(cluster: Cluster) -> None:
+    def states():
+        return [machine.node.machine for machine in cluster.machines.values()]
+
+    a_leader(cluster)
+    until(cluster, lambda: len({state.applied_index for state in states()}) == 1, "all have applied the same entries")
+    if len({tuple(state.items) for state in states()}) > 1:
+        raise Violation("same state", "the members have evicted different keys")
+
+
+def a_member_restarts_while_keys_are_evicted(cluster: Cluster, *, needs_snapshot: bool = False) -> None:
+    """A member that has loaded its state evicts the same keys as those that kept running."""
+    with limits.in_force([(state_table, "GATHER_ENTRIES", 2)]):
+        cluster.start()
+        random, first = Random(1), a_leader(cluster)
+        follower = next(machine for machine in cluster.machines.values() if machine is not first)
+        if needs_snapshot:
+            first.node.store.log_retain = 3
+            follower.crash()
+        _set_quota(cluster, "c/", 6000)
+        _set_quota(cluster, "c/in/", 4000)
+        _churn(cluster, random, 100)
+        if not needs_snapshot:
+            follower.crash()
+        follower.start()
+        if needs_snapshot != (first.node.engine.log.term_at(follower.node.engine.log.last_index) is None):
+            raise Violation("scenario", "the follower doesn't catch up in the intended way")
+        for _ in range(10):
+            _churn(cluster, random, 4)
+            _compare(cluster)
+
+
+def a_member_gets_a_snapshot_while_keys_are_evicted(cluster: Cluster) -> None:
+    """A member that learns of the quotas from a snapshot evicts the same keys as the others."""
+    a_member_restarts_while_keys_are_evicted(cluster, needs_snapshot=True)
+
+
+def all_members_restart_while_a_quota_is_draining(cluster: Cluster) -> None:
+    """The next leader evicts the remaining keys, although nobody writes."""
+    with limits.in_force([(state_table, "GATHER_ENTRIES", 2), (eviction, "PIECE", 1)]):
+        cluster.start()
+        _churn(cluster, Random(1), 100)
+        state = a_leader(cluster).node.machine
+        _set_quota(cluster, "c/", 1)
+        until(cluster, lambda: len(state.items) < 15, "most keys are evicted")
+        for machine in cluster.machines.values():
+            machine.crash()
+        cluster.start()
+        state = a_leader(cluster).node.machine
+        until(cluster, lambda: not state.items, "all keys are evicted")
+        _compare(cluster)
