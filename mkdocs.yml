@@ -46,6 +46,7 @@ nav:
       - guides/queues.md
       - guides/schedules.md
       - guides/coordination.md
+      - guides/quotas.md
       - guides/asyncio.md
       - Several processes: guides/processes.md
       - guides/connect.md

@@ -253,7 +253,7 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use the package's public names and `for_adapters`. They share helpers, but don't import each other."""
-    helpers = {"contrib.calls", "contrib.entries", "contrib.keys", "contrib.opened", "contrib.settings"}
+    helpers = {f"contrib.{name}" for name in ("calls", "entries", "keys", "opened", "quota", "settings")}
     allowed = {"aio", "api.for_adapters", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1

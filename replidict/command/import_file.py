@@ -15,9 +15,9 @@ import msgspec
 
 from replidict.client import Client
 from replidict.command.formats.detection import FORMATS, read_entries
+from replidict.command.formats.input_limits import check_size, encode_within, long_ints
 from replidict.command.formats.json_files import duplicate_key
 from replidict.command.formats.source import FileEntry, InvalidFile
-from replidict.command.input_limits import check_size, encode_within, long_ints
 from replidict.command.literals import utf8
 from replidict.command.options import INPUT_FILE, as_json_option, reaching, unknown_if_interrupted
 from replidict.command.output import (

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from replidict.client import Asks, Client, follow
-from replidict.command.input_limits import check_size, encode_within, longest_entry
+from replidict.command.formats.input_limits import check_size, encode_within, longest_entry
 from replidict.command.literals import (
     for_scripts,
     from_input,

@@ -32,7 +32,7 @@ from zoneinfo import ZoneInfo
 
 import click
 
-from replidict.command.input_limits import (
+from replidict.command.formats.input_limits import (
     MAX_TOKENS,
     TOO_DEEP,
     TOO_MANY_DIGITS,

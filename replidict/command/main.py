@@ -170,6 +170,7 @@ _DEFINED_AT = {
     "lock": "lock.lock",
     "locks": "cluster.locks",
     "break-lock": "cluster.break_lock",
+    "quota": "quota.quota_commands",
     "members": "cluster.members",
     "add": "cluster.add",
     "remove": "cluster.remove",

@@ -7,12 +7,13 @@ Rules:
 2. Each serializer has its own key prefix, so a value that was stored without pickle is never unpickled.
 3. If the dict is full or a value is too large, a write returns what cachelib specifies for an error of the backend, and
    logs a warning. A value that is too large removes the outdated one, except for a session, which raises the error.
+   With `max_bytes`, any entry may be evicted, so every failed write removes the outdated value.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import wraps
 from typing import Any, TypeVar, cast
@@ -26,6 +27,7 @@ from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import TimedEntries, is_too_large, lacks_room, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
+from replidict.contrib.quota import ensure_quota, max_bytes_of, warn_of_sessions
 from replidict.contrib.settings import dict_and_settings, linearizable_of
 
 _SESSIONS = "session:"
@@ -54,6 +56,9 @@ class ReplidictCache(BaseCache):
         path: The directory or URL of the dict to open if `d` is None. With an `address`, the dict is opened
             immediately, otherwise when the cache is first used.
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
+        max_bytes: A limit on the size of the keys with `prefix`, as a number or as text such as "200MiB". The entries
+            that were written longest ago make room, so give sessions a cache with another prefix. Each process sets
+            this quota before its first write. It stays if the argument is removed.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
             this process.
         linearizable: Whether a read sees every write that has returned in any process. With False, this process
@@ -82,6 +87,7 @@ class ReplidictCache(BaseCache):
         *,
         path: str | os.PathLike[str] | None = None,
         prefix: str = "cachelib/",
+        max_bytes: int | str | None = None,
         pickle: bool = False,
         linearizable: bool = True,
         default_timeout: int | timedelta = 300,
@@ -89,8 +95,11 @@ class ReplidictCache(BaseCache):
         **arguments: Any,
     ) -> None:
         own = {"prefix": prefix, "pickle": pickle, "linearizable": linearizable, "default_timeout": default_timeout}
-        d, settings = dict_and_settings(d, path, **own, **arguments)
+        d, settings = dict_and_settings(d, path, max_bytes=max_bytes, **own, **arguments)
         self._prefix, pickle, linearizable, default_timeout = map(settings.pop, own)
+        self._max_bytes = max_bytes_of(settings.pop("max_bytes"))
+        if self._max_bytes and not self._prefix:
+            raise ValueError("max_bytes needs a prefix such as 'pages/', or it would evict any key of the dict")
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._linearizable = linearizable_of(linearizable)
         self._opener = opener(d, self._prefix, settings, linearizable)
@@ -149,25 +158,34 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
+        self._ensure_quota(mapping)
         entries, made = self._entries, {key: self._key(key) for key in mapping}
         with self._refusing():
             failed = entries.store({made[key]: self._stored(mapping[key]) for key in made}, self._ttl(timeout))
             for key in made:
                 if made[key] in failed:
                     _drop_or_raise(failed[made[key]], key)
-        if outdated := [key for key, error in failed.items() if is_too_large(error)]:
+        if outdated := [key for key, error in failed.items() if is_too_large(error) or self._max_bytes]:
             entries.delete_many(outdated)
         return [key for key in made if made[key] not in failed]
 
     @override
     @guarded
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
+        self._ensure_quota([key])
         with self._refusing():
             try:
                 return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
             except ReplidictError as error:
                 _drop_or_raise(error, key)
                 return False
+
+    def _ensure_quota(self, keys: Iterable[str]) -> None:
+        """Apply `max_bytes` before these keys are written."""
+        if self._max_bytes:
+            if any(f"{key}".startswith(_SESSIONS) for key in keys):
+                warn_of_sessions(self._prefix)
+            ensure_quota(self._opener(), self._prefix, self._max_bytes)
 
     def _stored(self, value: Any) -> Any:
         if self.serializer is None or type(value) is int:
@@ -184,6 +202,7 @@ class ReplidictCache(BaseCache):
     @guarded
     def inc(self, key: str, delta: int = 1) -> int | None:
         """Add `delta` to a number, exactly once. An existing key keeps its timeout. A new key gets the default one."""
+        self._ensure_quota([key])
         try:
             return self._entries.increment(self._key(key), delta, self._ttl(None))  # type: ignore[no-any-return]
         except (DictFull, DiskFull) as error:

@@ -53,6 +53,7 @@ from replidict.contrib.entries import (
 )
 from replidict.contrib.keys import digest, fitted
 from replidict.contrib.opened import Opener, close_all, completed
+from replidict.contrib.quota import ensure_quota, max_bytes_of, warn_of_sessions
 from replidict.contrib.settings import linearizable_of, settings_of
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
@@ -63,7 +64,7 @@ PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
 CACHED_DB = "django.contrib.sessions.cached_db"
 """The key prefix of sessions that are also in the database. Importing it from Django would need the app `sessions`."""
 
-DJANGOS = {"pickle", "prefix", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
+DJANGOS = {"pickle", "prefix", "max_bytes", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
 """The entries of OPTIONS that are not arguments of `ReplicatedDict`."""
 
 _ABSENT: Any = object()
@@ -80,6 +81,10 @@ class ReplidictCache(BaseCache):
     arguments of `ReplicatedDict` (`share` is True by default), or `connect` and those of `ReplicatedDict.connect`. It
     may also contain `pickle`, Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`, and `prefix`. A prefix
     such as "pages/" keeps an alias's entries apart from all others, also for `clear`.
+
+    With a `prefix`, `max_bytes` limits the size of its entries, as a number or as text such as "200MiB". The entries
+    that were written longest ago make room. Each process sets that quota before its first write, and the quota stays
+    if the option is removed. Keep sessions in another alias.
 
     A read sees every write that has returned in any process, so it needs a majority of the cluster. It is one request,
     and the process copies no entries. With `"linearizable": False` in `OPTIONS`, the process copies them instead. Reads
@@ -104,12 +109,16 @@ class ReplidictCache(BaseCache):
             self._pickles = RedisSerializer() if options.get("pickle") else None
             self._prefixes = _prefixes_under(options.get("prefix"))
             self._prefix = self._prefixes[self._pickles is not None]
+            self._max_bytes = max_bytes_of(options.get("max_bytes"))
+            self._quota_prefix = options.get("prefix") if self._max_bytes else None
+            if self._max_bytes and not self._quota_prefix:
+                raise ValueError("max_bytes needs a prefix such as 'pages/', so that it evicts no other alias's keys")
             self._linearizable = linearizable_of(options.get("linearizable", True))
             arguments = {name: options[name] for name in options.keys() - DJANGOS}
             self._source = completed(path, arguments, copy_for(self._prefix, self._linearizable))
         except (TypeError, ValueError) as error:
             raise self._misconfigured(error) from error
-        self._opener = Opener(self._source, prefixes_of(self._prefix))
+        self._opener = Opener(self._source, prefixes_of(self._quota_prefix or self._prefix))
         self._refusing = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
         # There is no limit unless the settings contain one: Django's default of 300 entries would evict sessions that
         # are in use.
@@ -287,13 +296,27 @@ class ReplidictCache(BaseCache):
         for prefix in self._prefixes:
             self._entries.clear(prefix, self._own)
 
-    @before_a_write()
     def _make_room(self, keys: Mapping[str, Any]) -> None:
+        """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` has the caller's keys by those in the dict."""
+        if self._max_bytes and self._quota_prefix:
+            if self._quota_covers_sessions:
+                warn_of_sessions(self._quota_prefix)
+            ensure_quota(self._dict, self._quota_prefix, self._max_bytes)
+        if self._limited:
+            self._cull(keys)
+
+    @cached_property
+    def _quota_covers_sessions(self) -> bool:
+        """Whether the only copy of each session is under this alias's `prefix`."""
+        if not settings.configured or settings.SESSION_ENGINE not in (__name__, CacheSessionStore.__module__):
+            return False
+        sessions = caches[settings.SESSION_CACHE_ALIAS]
+        return any(each is sessions and each._prefix.startswith(self._quota_prefix or ()) for each in self._aliases)
+
+    @before_a_write()
+    def _cull(self, keys: Mapping[str, Any]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
-        Entries that expire soonest are evicted first, and those without a timeout last. `keys` has the caller's keys
-        by those in the dict."""
-        if not self._limited:
-            return
+        Entries that expire soonest are evicted first, and those without a timeout last."""
         entries, most, own = self._entries, self._max_entries, self._own
         if (count := len(entries.d.sub(own))) < most:
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shlex
+import warnings
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -56,6 +57,15 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
         except OutcomeUnknown as error:
             raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
     _ensured[id(d), prefix, max_bytes, is_supported] = d
+
+
+def warn_of_sessions(prefix: str) -> None:
+    """Warn that sessions are stored under an evicting quota."""
+    warnings.warn(
+        f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: keep sessions in a cache "
+        "with another prefix, and without max_bytes",
+        stacklevel=1,
+    )
 
 
 def _warn(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, why: str) -> None:

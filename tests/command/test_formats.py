@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 
 from replidict.command.formats.detection import FORMATS, read_entries
 from replidict.command.formats.exports import BEGIN, END, from_line, line_of
+from replidict.command.formats.input_limits import long_ints
 from replidict.command.formats.source import CHUNK, InvalidFile
 from replidict.command.formats.tagged import to_tagged
 from replidict.command.import_file import Checked
-from replidict.command.input_limits import long_ints
 from replidict.machine.codec import decode, encode
 from replidict.protocol import client_messages as msg
 from tests.support.values import keys, same, values

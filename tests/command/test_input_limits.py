@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.command.formats.detection import read_entries
+from replidict.command.formats.input_limits import MAX_DIGITS, MAX_TOKENS, encode_within, long_ints
 from replidict.command.formats.source import InvalidFile
-from replidict.command.input_limits import MAX_DIGITS, MAX_TOKENS, encode_within, long_ints
 from replidict.command.literals import read
 from replidict.errors import EncodingError
 from replidict.options import MiB

@@ -63,6 +63,9 @@ COMMANDS = {
     "backup": Lines(refused=("backup",)),
     "revert": Lines(("n0 --at 1 --prefix app/key",), ("n0 --at 1 --prefix other/",)),
     "bench": Lines(refused=("--seconds 0.1 --connections 1",)),
+    "quota set": Lines(refused=("app/ 1MB",)),
+    "quota list": Lines(("", "--json")),
+    "quota remove": Lines(refused=("app/",)),
     "token create": Lines(refused=("more --write app/",)),
     "token list": Lines(refused=("",)),
     "token update": Lines(refused=("app --write other/",)),
@@ -81,7 +84,8 @@ def both(tmp_path, monkeypatch):
 def test_every_command_is_listed():
     """Each command is tried below and takes `--token-file`, unless it talks to no node."""
     found = dict(main.commands)
-    found |= {f"token {name}": command for name, command in found.pop("token").commands.items()}
+    for group in ("token", "quota"):
+        found |= {f"{group} {name}": command for name, command in found.pop(group).commands.items()}
     assert not any(isinstance(command, click.Group) for command in found.values())
     assert found.keys() == COMMANDS.keys() | WITHOUT_A_NODE
     for name, command in found.items():

@@ -20,11 +20,11 @@ from typing import IO
 
 from replidict.command.formats.dotenv import read_dotenv
 from replidict.command.formats.exports import is_export, read_export
+from replidict.command.formats.input_limits import MAX_DOCUMENT, longest_entry
 from replidict.command.formats.json_files import parse_json, read_object
 from replidict.command.formats.other_stores import is_consul, is_etcd, read_consul, read_etcd, refuse_envelope
 from replidict.command.formats.source import FileEntry, InvalidFile, join_chunks, line_at, read_chunks, split_lines
 from replidict.command.formats.toml import NotToml, read_toml
-from replidict.command.input_limits import MAX_DOCUMENT, longest_entry
 from replidict.protocol.client_messages import LimitsAnswer
 
 FORMATS = ("json", "toml", "env", "etcd", "consul")

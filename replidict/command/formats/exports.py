@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
+from replidict.command.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.formats.strict import exact_float, unique_members
 from replidict.command.formats.tagged import from_tagged, to_tagged
-from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
 from replidict.errors import EncodingError, brief
 from replidict.machine.codec import LABEL, decode, decode_key, value_of
 from replidict.machine.queues import is_numbered

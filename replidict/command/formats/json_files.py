@@ -10,9 +10,9 @@ from typing import Any
 import click
 
 from replidict.command.formats.exports import BEGIN, END, MARK
+from replidict.command.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, is_cut_off
 from replidict.command.formats.source import FileEntry, InvalidFile, line_at
 from replidict.command.formats.strict import DuplicateMember, InexactNumber, exact_float, unique_members
-from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, is_cut_off
 from replidict.errors import brief
 
 _parser = json.JSONDecoder(object_pairs_hook=unique_members, parse_float=exact_float)

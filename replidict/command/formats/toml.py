@@ -6,9 +6,9 @@ import re
 import tomllib
 from collections.abc import Iterator
 
+from replidict.command.formats.input_limits import MAX_DIGITS, TEXT_PER_BYTE, TOO_DEEP, TOO_MANY_DIGITS
 from replidict.command.formats.source import FileEntry, InvalidFile, line_at, too_long
 from replidict.command.formats.strict import InexactNumber, exact_float
-from replidict.command.input_limits import MAX_DIGITS, TEXT_PER_BYTE, TOO_DEEP, TOO_MANY_DIGITS
 from replidict.command.output import shortened
 from replidict.machine.decoding import MAX_DEPTH
 

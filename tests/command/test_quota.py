@@ -1,0 +1,50 @@
+"""`replidict quota`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from replidict.options import parse_size
+from tests.support.clusters import cluster
+from tests.support.command import out, run
+
+
+@pytest.fixture
+def node(tmp_path):
+    with cluster(tmp_path, 1) as [d]:
+        yield d
+
+
+def test_sizes_are_read_as_people_type_them():
+    """Units with an i are powers of 1024."""
+    sizes = {"200MiB": 200 * 2**20, "200 MB": 200 * 10**6, "1.5g": 15 * 10**8, "2Ti": 2**41, "17": 17, "0.5kb": 500}
+    assert {text: parse_size(text) for text in sizes} == sizes
+
+
+def test_set_list_and_remove(node):
+    """A size with a space needs no quotes, and a prefix can't control the terminal."""
+    assert out(node, "quota", "set", "c/", "200", "MiB", "--evict").split()[-7:] == [
+        "c/", "0", "bytes", "200.0", "MiB", "evict", "0",
+    ]  # fmt: skip
+    assert "--evict" in run(node, "quota", "set", "c/", "1k").stderr
+    listed = {"prefix": "c/", "max_bytes": 1000, "evict": False, "used_bytes": 0, "evicted": 0}
+    assert json.loads(out(node, "quota", "list", "--json")) == {"quotas": [listed]}
+    assert run(node, "set", "c/key", "x" * 1000).exit_code == 5
+    assert [run(node, "quota", "remove", "c/").exit_code for _ in range(2)] == [0, 1]
+    node.set_quota("\x1b[2J\n", 1)
+    assert r"\x1b[2J\n" in out(node, "quota", "list")
+
+
+def test_mistakes_are_refused(node):
+    """A bad size gets an example."""
+    for prefix, size, advice in [
+        ("c/", "lots", "500MB"),
+        ("c/", "0", "200MiB"),
+        ("c/*", "1g", "'c/'"),
+        ("", "1", "any"),
+    ]:
+        done = run(node, "quota", "set", prefix, size, "--evict")
+        assert done.exit_code == 2 and advice in done.stderr
+    assert node.quotas() == ()

@@ -1,0 +1,90 @@
+"""`max_bytes` of the caches for Django and cachelib."""
+
+from __future__ import annotations
+
+import shlex
+from types import SimpleNamespace
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from replidict import Options, ReplicatedDict
+from replidict.contrib import cachelib, django
+from replidict.contrib.quota import ensure_quota
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.adapters import django_cache
+from tests.support.command import out
+from tests.support.two_programs import node_and_token
+from tests.support.wire import SECRET
+
+PAGE = "x" * 1000
+both = pytest.mark.parametrize("cache_in", [django_cache, cachelib.ReplidictCache])
+
+
+@pytest.mark.parametrize("cache_at", [lambda url: django.ReplidictCache(url, {}), cachelib.ReplidictCache])
+def test_old_entries_make_room(tmp_path, cache_at):
+    """Other caches keep theirs. An entry that is larger than the quota is dropped, and leaves no outdated value."""
+    url = f"replidict://{tmp_path}?share=false&timeout=60"
+    pages, other = cache_at(f"{url}&prefix=pages/&max_bytes=4KiB"), cache_at(url)
+    other.set("a", PAGE)
+    assert pages.add("a", PAGE)
+    for key in "bcd":
+        pages.set(key, PAGE)
+    pages.set("d", PAGE * 5)
+    assert [key for key in "abcd" if pages.get(key)] == ["c"] and other.get("a") == PAGE
+
+
+@both
+def test_the_setting_replaces_an_earlier_quota(d, cache_in):
+    """But only once in each process, so an operator can change it meanwhile."""
+    for expected in (5000, 9000):
+        d.set_quota("pages/", 9000)
+        cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
+        assert d.quotas()[0].max_bytes == expected
+    ensure_quota(d, "pages/", 7000, replace=False)
+    assert d.quotas()[0].max_bytes == 9000
+
+
+@both
+@pytest.mark.parametrize(("prefix", "size"), [(None, 1000), ("p/", "lots"), ("p/", 0), ("p/", True)])
+def test_bad_settings_are_refused(d, cache_in, prefix, size):
+    """Without a prefix, the quota would cover other caches."""
+    with pytest.raises((ValueError, ImproperlyConfigured), match=r"max_bytes.*such as"):
+        cache_in(d, prefix=prefix, max_bytes=size)
+
+
+@both
+def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
+    """The cache works meanwhile. Once that command has run, it evicts, and no longer warns."""
+    with node_and_token(tmp_path) as (node, token):
+        for kept in (3, 2):
+            with ReplicatedDict.connect(node.status().address, token=token, timeout=60) as d:
+                for key in "abc":
+                    cache_in(d, prefix="app/my pages/", max_bytes=4000).set(key, PAGE)
+                assert len(d.sub("app/my pages/")) == kept
+            [warning] = [each for each in caplog.messages if "no evicting quota" in each]
+            out(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
+
+
+@both
+def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
+    """The cache works without its quota."""
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
+        cache = cache_in(d, prefix="pages/", max_bytes=100)
+        assert cache.add("a", PAGE) and cache.add("b", PAGE)
+    assert caplog.text.count("replidict quota set pages/ 100 --evict") == 1
+
+
+def test_sessions_under_the_quota_get_a_warning(d, monkeypatch):
+    """Evicting a session logs its user out."""
+    with pytest.warns(UserWarning, match="logs their users out"):
+        cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
+
+    class Caches(dict):
+        all = dict.values
+
+    settings = SimpleNamespace(configured=True, SESSION_ENGINE=django.__name__, SESSION_CACHE_ALIAS="default")
+    monkeypatch.setattr(django, "settings", settings)
+    monkeypatch.setattr(django, "caches", Caches(default=django_cache(d, prefix="site/sessions/")))
+    with pytest.warns(UserWarning, match="logs their users out"):
+        django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
