@@ -136,6 +136,41 @@ class Jobs:
         seconds = perf_counter() - start
         return {"entries per s": keys / seconds, "seconds": seconds}
 
+    def load_groups(self, *, keys: int) -> None:
+        """Store keys under "users/", each with a prefix of its own, and with values of various sizes."""
+        for start in range(0, keys, 1000):
+            self._store.update({f"users/{number}/name": bytes(number % 23) for number in range(start, start + 1000)})
+
+    def usage_seconds(self, *, prefix: str) -> float:
+        store: Any = self._store
+        start = perf_counter()
+        self._usage = store.dict.usage(prefix)  # kept, because freeing it is not part of the call
+        return perf_counter() - start
+
+    def begin_new_keys(self) -> None:
+        """Add and delete a key in another thread, until `end_new_keys`. Unlike overwriting, that disturbs a scan."""
+        store: Any = self._store
+        self._is_writing = True
+
+        def write() -> float:
+            longest = 0.0
+            while self._is_writing:
+                start = perf_counter()
+                if "users/new" in store.dict:
+                    del store.dict["users/new"]
+                else:
+                    store.dict["users/new"] = b""
+                longest = max(longest, perf_counter() - start)
+            return longest
+
+        self._longest = ThreadPoolExecutor(1).submit(write)
+
+    def end_new_keys(self, *, after: float = 0.0) -> float:
+        """Stop writing after so many seconds, and return how long the longest write took, in milliseconds."""
+        threading.Event().wait(after)
+        self._is_writing = False
+        return self._longest.result() * 1e3
+
     def advance(self, *, entries: int, threads: int, seconds: float) -> int:
         """Write single values from several threads until the commit index has advanced by `entries`, but for at most
         `seconds`. Returns by how much it has advanced."""

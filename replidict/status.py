@@ -1,9 +1,12 @@
-"""`Status`, `Member`, `LockInfo` and `TokenInfo`: what a node reports about itself, members, locks and tokens."""
+"""What a node reports about itself, its members, programs, locks and tokens, and the sizes of prefixes."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Literal, TypeVar
+
+import msgspec
 
 from replidict.autopilot_state import MemberChange
 
@@ -349,6 +352,45 @@ class Member:
     zone: str | None = None
     """The `zone` that the member had when it last connected to this node. None if it has none, or if it has not
     connected since this node was opened."""
+
+
+# Not a dataclass, because the garbage collector would stop the process to search a million of those.
+class Usage(msgspec.Struct, frozen=True, gc=False):
+    """The keys with one prefix, and their size. Returned by `ReplicatedDict.usage`.
+
+    Example:
+        >>> d["users/ada"] = "admin"
+        >>> d.usage()
+        (Usage(prefix='users/', keys=1, used_bytes=275),)
+    """
+
+    prefix: str
+    """What the keys begin with. On a sub-dict, it is relative to that."""
+
+    keys: int
+    """The number of keys."""
+
+    used_bytes: int
+    """What the keys add to `Status.dict_bytes`, with their values, ttls and jobs."""
+
+
+@dataclass(frozen=True)
+class ProgramInfo:
+    """A connected or attached program, as `replidict clients` and the status page show it."""
+
+    name: str
+    """The host, process id and program, as the program states them. For release 0.5.0, what its node can see."""
+    node: str
+    release: str
+    token: str | None
+    old_secret: bool
+    reads: int
+    writes: int
+
+
+def busiest_first(programs: Iterable[ProgramInfo]) -> list[ProgramInfo]:
+    """Sort programs by their writes, and then by their reads."""
+    return sorted(programs, key=lambda each: (-each.writes, -each.reads, each.name))
 
 
 Shown = TypeVar("Shown", Status, Member)

@@ -56,9 +56,10 @@ from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
 from replidict.operations.revert import Reverted
+from replidict.operations.usage import FEW_KEYS, prepare_usage
 from replidict.operations.value_codec import Typing
 from replidict.options import Seconds
-from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup
 
 if TYPE_CHECKING:
@@ -933,6 +934,11 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """Return the quotas, sorted by prefix. See `ReplicatedDict.quotas`."""
         core = self._core
         return await self._driver.run(quotas.listed, core.seconds(timeout), core.keyspace.prefix)
+
+    async def usage(self, prefix: str = "", *, timeout: Seconds | None = None) -> tuple[Usage, ...]:
+        """Return how much room the keys under a prefix take. See `ReplicatedDict.usage`."""
+        compute = await self._driver.run(prepare_usage, self._core.keyspace, prefix, timeout)
+        return compute() if self.status().keys <= FEW_KEYS else await in_thread(compute, only_reads=True)
 
     async def members(self) -> tuple[Member, ...]:
         """Return the members of the cluster. See `ReplicatedDict.members`.

@@ -31,7 +31,7 @@ from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
 from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.schedules.listing import TypedListing, is_hidden
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, ProgramInfo, Status
 from replidict.storage.backup import Backup
 
 K = TypeVar("K", bound=Hashable)
@@ -53,6 +53,9 @@ class MemberAdmin(Protocol):
 
     def members(self) -> tuple[Member, ...]:
         """Return all members."""
+
+    def programs(self) -> list[ProgramInfo]:
+        """Return the programs that use this node."""
 
     def change(self, change: AddMember | RemoveMember, seconds: float) -> None:
         """Add or remove a member, and wait until the change is committed."""

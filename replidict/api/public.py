@@ -39,7 +39,7 @@ from replidict.machine.codec import Codec
 from replidict.operations.revert import Reverted
 from replidict.options import Options
 from replidict.security import TLS
-from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup
 from replidict.version import __version__
 
@@ -94,6 +94,7 @@ __all__ = [
     "TokenInfo",
     "Transaction",
     "TransactionConflict",
+    "Usage",
     "Version",
     "Versioned",
     "Watch",

@@ -70,6 +70,7 @@ from replidict.operations.arguments import (
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION, PLAIN
 from replidict.operations.revert import Reverted
+from replidict.operations.usage import prepare_usage
 from replidict.operations.value_codec import Typing
 from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
@@ -79,7 +80,7 @@ from replidict.schedules.listing import page_without_records, without_records
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
 from replidict.sharing.attached_runner import AttachedRunner
-from replidict.status import LockInfo, Member, Quota, Status, TokenInfo
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
 
@@ -2257,6 +2258,34 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return core.run(quotas.listed, core.seconds(timeout), core.keyspace.prefix)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
+
+    def usage(self, prefix: str = "", *, timeout: Seconds | None = None) -> tuple[Usage, ...]:
+        """Return how much room the keys under a prefix take, grouped by their next `/`, with the largest group first.
+
+        The keys without a further `/` are one group, which is named by `prefix` itself. Keys that are not str belong to
+        the group `""`. With a token, only the keys that it may read are counted.
+
+        This goes through all keys of the dict, which takes a few seconds per million. Writes continue meanwhile. With
+        `copy=`, the node counts, and sends no values.
+
+        Args:
+            prefix: What the keys begin with. By default, all keys are counted.
+            timeout: Seconds to wait for the copy or the node. None is the dict's timeout, plus time for counting.
+
+        Raises:
+            TypeError: `prefix` is not a str.
+            ReadTimeout: The copy can't be read yet or, with `copy=`, no node has answered.
+            ReplidictError: With `copy=`, the node runs release 0.5.0.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.update({"cache/pages/1": bytes(9000), "cache/version": 3, "users/ada": "admin"})
+            >>> [(each.prefix, each.keys) for each in d.usage()]
+            [('cache/', 2), ('users/', 1)]
+            >>> [(each.prefix, each.used_bytes) for each in d.usage("cache/")]
+            [('cache/pages/', 9276), ('cache/', 274)]
+        """
+        return self._core.run(prepare_usage, self._core.keyspace, prefix, timeout)()
 
     def members(self) -> tuple[Member, ...]:
         """Return all members of the cluster, sorted by address, with their state as seen by the leader.

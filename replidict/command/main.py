@@ -171,6 +171,8 @@ _DEFINED_AT = {
     "locks": "cluster.locks",
     "break-lock": "cluster.break_lock",
     "quota": "quota.quota_commands",
+    "usage": "usage.usage",
+    "clients": "usage.clients",
     "members": "cluster.members",
     "add": "cluster.add",
     "remove": "cluster.remove",

@@ -5,12 +5,13 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 import msgspec
 
 from replidict.machine.key_range import KeyRange
 from replidict.machine.queues import JobState
+from replidict.version import OLDEST
 
 
 def pack_text(text: str) -> bytes:
@@ -25,6 +26,9 @@ def unpack_text(data: bytes) -> str:
 
 class _Query(msgspec.Struct, frozen=True, array_like=True):
     """The base class of all queries."""
+
+    level: ClassVar[int] = OLDEST.level
+    """The feature level of the first release whose nodes know the query."""
 
 
 class Expected(msgspec.Struct, frozen=True, array_like=True):
@@ -117,9 +121,20 @@ class Tokens(_Query, frozen=True, tag=10):
 class Quotas(_Query, frozen=True, tag=104):
     """List the `quotas`, sorted by prefix. Needs feature level 6."""
 
+    level = 6
+
+
+class SumUsage(_Query, frozen=True, tag=112):
+    """Add up the keys under a prefix by their next "/": `rows`, whose values `copy.usage.groups_in` decodes."""
+
+    level = 6
+    prefix: bytes
+    limit: int | None = None
+    """How many of the largest groups are wanted, or None for all."""
+
 
 Query: TypeAlias = (
-    Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens | Quotas
+    Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens | Quotas | SumUsage
 )
 
 

@@ -35,7 +35,7 @@ from replidict.protocol.peer_messages import AddMember, Change, MembersReply, Re
 from replidict.raft.state import MemberSet
 from replidict.runtime.threads import Latch, clock, in_node_thread
 from replidict.security import Security, is_loopback, split_address
-from replidict.status import Member
+from replidict.status import Member, ProgramInfo
 
 RETRY_PAUSE = 0.02  # how long to wait before a request is retried, in seconds
 REPORT_WITHIN = 2.0  # how long `members` waits for the leader's report on the members, in election timeouts
@@ -50,6 +50,12 @@ class ClusterAdmin:
     def __init__(self, node: RaftNode, security: Security | None) -> None:
         """`security`: the security settings of the node's network, or None if the node has no network."""
         self._node, self._security = node, security
+        self.program_sources: list[Callable[[], list[ProgramInfo]]] = []
+        """The functions that list the connected and the attached programs."""
+
+    def programs(self) -> list[ProgramInfo]:
+        """Return the programs that use this node."""
+        return [program for source in self.program_sources for program in source()]
 
     def change(self, change: AddMember | RemoveMember, seconds: float) -> None:
         """Add or remove a member, and wait until the change is committed. If that fails, the error says why."""

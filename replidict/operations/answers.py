@@ -11,6 +11,7 @@ from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
 from replidict.copy.key_ranges import count_keys, pairs_in_order
 from replidict.copy.locks import holders_in
+from replidict.copy.usage import sum_usage
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import NotCommitted, ReadTimeout
 from replidict.machine import commands as cmd
@@ -174,4 +175,5 @@ _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
     q.Jobs: _jobs,
     q.Tokens: _tokens,
     q.Quotas: _quotas,
+    q.SumUsage: lambda copy, query: sum_usage(copy.machine, query),
 }

@@ -20,6 +20,7 @@ from replidict.copy import queries as q
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
 from replidict.copy.key_ranges import TRIES
+from replidict.copy.usage import sum_usage
 from replidict.machine.access.arguments import RANGES_MAX
 from replidict.machine.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by
 from replidict.machine.access.rights import Access, Touch
@@ -101,6 +102,11 @@ def _quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
     return Answer(quotas=[each for each in answer_to(copy, query).quotas if access.may_read(each[0])])
 
 
+def _usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
+    visible = access.visible(q.unpack_text(query.prefix))
+    return sum_usage(copy.machine, query, visible) if visible else Answer()
+
+
 def _without_request(row: Row) -> Row:
     """Hide who has a job (rule 2), but not that it is running."""
     return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
@@ -147,6 +153,7 @@ TOUCHES: dict[type, _Rule] = {
     q.Pairs: _Rule(nothing, _merged),
     q.Count: _Rule(nothing, _merged),
     q.Last: _Rule(nothing, _merged),
+    q.SumUsage: _Rule(nothing, _usage),
     q.Holders: _Rule(_lock, _holders),
     q.ReadEntries: _Rule(_entries, _in_full),
     q.CountEntries: _Rule(_entries, _in_full),

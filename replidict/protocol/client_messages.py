@@ -25,7 +25,7 @@ import msgspec
 from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
-from replidict.status import LockInfo, Member, Status, TokenInfo
+from replidict.status import LockInfo, Member, ProgramInfo, Status, TokenInfo
 from replidict.version import OLDEST
 
 TIMEOUT_MAX = 3600.0  # seconds
@@ -219,6 +219,12 @@ class TokensAnswer(_Answer, frozen=True, tag=110):
     tokens: list[TokenInfo]
 
 
+class ProgramsAnswer(_Answer, frozen=True, tag=114):
+    """The programs that use the node."""
+
+    programs: list[ProgramInfo]
+
+
 Answer = (
     DoneAnswer
     | FailedAnswer
@@ -237,6 +243,7 @@ Answer = (
     | CountAnswer
     | LimitsAnswer
     | TokensAnswer
+    | ProgramsAnswer
     | DiscoverAnswer
 )
 PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
@@ -561,6 +568,14 @@ class RevokeTokenRequest(WriteRequest, frozen=True, tag=112):
     name: _Name
 
 
+class ListProgramsRequest(_Request, frozen=True, tag=114):
+    """List the programs that are connected or attached to this node."""
+
+    since = 6
+    answer = ProgramsAnswer
+    pool = "looks"
+
+
 class ListJobsRequest(_Request, frozen=True, tag=40):
     """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Every entry has a `job`."""
 
@@ -637,6 +652,7 @@ Request = (
     | CreateTokenRequest
     | ListTokensRequest
     | RevokeTokenRequest
+    | ListProgramsRequest
     | ListJobsRequest
     | ListQueuesRequest
     | ChangeJobRequest

@@ -23,7 +23,8 @@ import msgspec
 from replidict.options import VOTER_COUNT, Options
 from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
-from replidict.status import Member, Status
+from replidict.status import Member, ProgramInfo, Status
+from replidict.version import OLDEST
 
 VERSION = 1
 
@@ -167,6 +168,8 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     """Asks for `Effects` instead of the log. At feature level 4, a node of release 0.5.0 sends the log anyway."""
     max_feature_level: int | None = None
     """The program's option. It holds the level even if the node was started without it."""
+    program: str = ""
+    """The host, process id and program. Release 0.5.0 doesn't send it."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -193,6 +196,12 @@ class ChangeMembers(_AttachMessage, frozen=True, tag=4):
 
 class GetMembers(_AttachMessage, frozen=True, tag=5):
     """A request for the members of the cluster. Answer: `Reply`."""
+
+    number: int
+
+
+class GetPrograms(_AttachMessage, frozen=True, tag=112):
+    """A request for the programs that use the node. Answer: `Reply`. Release 0.5.0 doesn't know it."""
 
     number: int
 
@@ -257,6 +266,8 @@ class Connect(_AttachMessage, frozen=True, tag=11):
     """As in `Attach`."""
     subscribe: Subscribe | None = None
     """As in `Attach`."""
+    program: str = ""
+    """As in `Attach`."""
 
 
 class Ping(_AttachMessage, frozen=True, tag=12):
@@ -297,11 +308,11 @@ class Discovered(_AttachMessage, frozen=True):
     error: str = ""
 
 
-Request = ChangeMembers | GetMembers | MakeBackup
+Request = ChangeMembers | GetMembers | GetPrograms | MakeBackup
 OfPartial = Subscribe | AskQuery | Cancel
 FromCopy = Forward | AskIndex | Report | Renew | OfPartial
 FromAttached = FromCopy | Attach | Request | Leave | GiveWay | OfferCodec | OfferDiscover
-FromConnected = FromCopy | Connect | Ping | ChangeMembers | GetMembers
+FromConnected = FromCopy | Connect | Ping | ChangeMembers | GetMembers | GetPrograms
 Urgent = Ping | AskIndex | Renew
 """A connected process may also send these on a side connection, which has no `Connect`."""
 
@@ -322,6 +333,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     """Whether a program with a custom codec should send `OfferCodec`."""
     wants_discover: bool = False
     """Whether a program whose `discover=` is a function should send `OfferDiscover`."""
+    level: int = OLDEST.level
+    """The highest feature level that the node supports."""
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
@@ -401,6 +414,7 @@ class Reply(_AttachMessage, frozen=True, tag=7):
     """The fields of a `node.backups.Backup`."""
     error: str = ""
     text: str = ""
+    programs: list[ProgramInfo] = []
 
     @classmethod
     def failed(cls, number: int, error: Exception) -> Reply:
@@ -424,6 +438,8 @@ class Connected(_AttachMessage, frozen=True, tag=9):
     address: str
     old_secret: bool = False
     """Whether the process has proved another secret than the node's first."""
+    level: int = OLDEST.level
+    """As in `Attached`."""
 
 
 class Pong(_AttachMessage, frozen=True, tag=10):

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. If there is no node, a request waits for one until its timeout expires. If the connection is lost, only `members`
-   retries its request.
+1. If there is no node, a request waits for one until its timeout expires. If the connection is lost, only the
+   requests that change nothing are retried.
 2. If the connection is lost before a membership change is answered, `OutcomeUnknown` is raised.
 3. No call blocks forever on a node that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
    provided that the node keeps sending its status. A healthy node sends it once a second.
@@ -21,7 +21,7 @@ from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.runtime.threads import Latch, clock, in_node_thread
-from replidict.status import Member
+from replidict.status import Member, ProgramInfo
 
 PAUSE = 0.02
 """How long a request waits before it looks for a node again, in seconds."""
@@ -53,11 +53,24 @@ class RemoteAdmin:
 
     def members(self) -> tuple[Member, ...]:
         """Return all members of the cluster."""
+        return tuple(self._read(msg.GetMembers).members)
+
+    def programs(self) -> list[ProgramInfo]:
+        """Return the programs that use the node."""
+
+        def make(number: int) -> msg.GetPrograms:
+            if self.copy.link.has_older_node:
+                raise self.copy.link.node_too_old()
+            return msg.GetPrograms(number)
+
+        return self._read(make).programs
+
+    def _read(self, make: Callable[[int], msg.Request]) -> msg.Reply:
         deadline = clock() + self._timeout
-        while (reply := self._ask(msg.GetMembers, max(deadline - clock(), 0.0))) is None:
+        while (reply := self._ask(make, max(deadline - clock(), 0.0))) is None:
             if clock() >= deadline:
                 raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
-        return tuple(reply.members)
+        return reply
 
     def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
         """Send the node a request, and return its answer. Returns None if the node has exited or does not answer in

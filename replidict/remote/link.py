@@ -14,7 +14,10 @@ Rules:
 
 from __future__ import annotations
 
+import os
 import random
+import socket
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from math import inf
@@ -24,7 +27,7 @@ import msgspec
 from pysyncobj.poller import Poller
 
 from replidict.copy.leases import HeldLeases
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import ReplidictError, StorageError, printable
 from replidict.machine.state_machine import StateMachine
 from replidict.options import NO_NETWORK
 from replidict.protocol import copy_messages as msg
@@ -91,6 +94,8 @@ class NodeLink(ABC):
         self.connection: FrameConnection | None = None
         self.accepted = False
         """Whether the node has accepted this process on this connection."""
+        self.has_older_node = False
+        """Whether the node runs the previous release, which drops the connection for a message that it doesn't know."""
         self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
@@ -233,7 +238,15 @@ class NodeLink(ABC):
         self.connection, self.accepted = connection, False
         self._connections += 1
         self._unverified, _ = self.position
-        connection.send(msg.encode(msgspec.structs.replace(hello, subscribe=self.copy.subscription())))
+        hello = msgspec.structs.replace(hello, subscribe=self.copy.subscription(), program=program_name())
+        connection.send(msg.encode(hello))
+
+    def node_too_old(self) -> ReplidictError:
+        """Return the error for a request that an older node doesn't know."""
+        return ReplidictError(
+            f"the node {self.address} runs replidict {OLDEST.version}, which can't answer this: upgrade it, or use a "
+            "node with a newer release"
+        )
 
     def leave(self) -> None:
         """Disconnect from the node. Called when this copy stops."""
@@ -323,6 +336,14 @@ class NodeLink(ABC):
     @abstractmethod
     def for_child(self) -> NodeLink:
         """Return a new link for a forked child."""
+
+
+def program_name() -> str:
+    """Return the host, the process id, and the script or module. Arguments are left out, because they may be secret."""
+    module = getattr(sys.modules.get("__main__"), "__spec__", None)
+    program = module.name.removesuffix("__main__").rstrip(".") if module else ""
+    program = program or os.path.basename("".join(sys.argv[:1]))
+    return printable(f"{socket.gethostname()}:{os.getpid()} {'python' if program[:1] in ('', '-') else program}")
 
 
 def decoded(decode: Callable[[Body], Decoded], body: Body) -> Decoded:

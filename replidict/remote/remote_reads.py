@@ -22,6 +22,7 @@ from replidict.machine.coordination import CoordinationState
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.failures import unpack
 from replidict.remote.link import NodeLink
+from replidict.version import OLDEST
 
 IN_FLIGHT = 1000
 """The maximum number of reads that the node has not answered yet."""
@@ -67,7 +68,13 @@ class RemoteReads(Reads):
             self.new.popleft()
 
     def _send(self, read: Read) -> None:
-        query, linearizable = (read.encoded, read.linearizable) if type(read) is QueryRead else (_BARRIER, True)
+        if type(read) is not QueryRead:
+            query, linearizable = _BARRIER, True
+        elif self._link.has_older_node and read.query.level > OLDEST.level:
+            read.answer(self._link.node_too_old())
+            return
+        else:
+            query, linearizable = read.encoded, read.linearizable
         number = self._next_number()
         self._sent[number] = read
         self._before_sending()

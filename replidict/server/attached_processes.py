@@ -29,7 +29,7 @@ from msgspec.structs import replace as replace_in
 from pysyncobj.poller import POLL_EVENT_TYPE
 from typing_extensions import override
 
-from replidict.errors import ClosedError, ReplidictError
+from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.machine import commands as cmd
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
@@ -222,6 +222,7 @@ class AttachedProcesses(CopyFeed[_Process]):
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
         process.release = release_of(message.level, message.release)
+        process.program = printable(message.program)
         process.max_level = message.max_feature_level or LEVEL
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
@@ -254,6 +255,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 security=self._security,
                 wants_codec=self._relay is not None and identity.address != NO_NETWORK,
                 wants_discover=self._source is not None,
+                level=LEVEL,
             )
             self._send(process, attached)
             if not message.in_use:

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from replidict.copy.effects import encode_effects
-from replidict.errors import AccessDenied
+from replidict.errors import AccessDenied, printable
 from replidict.machine.access.tokens import TokenRecord
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
@@ -44,7 +44,7 @@ from replidict.server.token_holders import check_message, check_parts
 from replidict.status import without_digest
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
-from replidict.version import release_of
+from replidict.version import LEVEL, release_of
 
 logger = Logger(__name__)
 
@@ -83,6 +83,7 @@ class _RemoteProcess(Subscriber):
     def __init__(self, connection: IncomingConnection) -> None:
         super().__init__()
         self.connection = connection
+        self.old_secret = connection.old_secret
         self.is_dismissed = False
         """Whether the process's token has ended (rule 6)."""
 
@@ -169,6 +170,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
 
     def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
         process.release = release_of(message.level, message.release)
+        process.program = printable(message.program)
         if (refusal := self._refusal(process, message)) is not None:
             if not process.connection.full:
                 self._send(process, refusal)
@@ -178,7 +180,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         process.accepted, process.status = True, self._status if process.token is None else self._token_status
         process.oldest_state = message.applied
         process.term_id = message.term_id
-        self._send(process, msg.Connected(cluster_identity(self._node), address, process.connection.old_secret))
+        self._send(process, msg.Connected(cluster_identity(self._node), address, process.old_secret, LEVEL))
         self._begin_feed(process, message.subscribe, has_copy=message.has_copy)
         self._pong(process, message.sent)
         self._note_releases()

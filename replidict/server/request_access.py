@@ -91,6 +91,7 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     msg.BackupRequest: _only_trusted("back up"),
     msg.CreateTokenRequest: _only_trusted("create tokens"),
     msg.ListTokensRequest: _only_trusted("list the tokens"),
+    msg.ListProgramsRequest: _only_trusted("list the programs"),
     msg.RevokeTokenRequest: _only_trusted("revoke tokens"),
 }
 """What each request names."""

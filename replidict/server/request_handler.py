@@ -300,6 +300,7 @@ class RequestHandler:
             msg.ListJobsRequest: self._jobs,
             msg.ChangeJobRequest: self._change_job,
             msg.GetMembersRequest: self._members,
+            msg.ListProgramsRequest: lambda request, _: msg.ProgramsAnswer(request.id, cluster.programs()),
             msg.AddPeerRequest: self._add_peer,
             msg.RemovePeerRequest: self._remove_peer,
             msg.TransferRequest: self._transfer,

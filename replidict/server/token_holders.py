@@ -35,6 +35,7 @@ MESSAGES: dict[type, Touch | None] = {
     msg.AskIndex: None,
     msg.Report: None,
     msg.GetMembers: None,
+    msg.GetPrograms: Touch("cluster", "list the programs"),
     msg.ChangeMembers: Touch("cluster", "change the members"),
 }
 """What each message of a connected process touches, or None if it touches nothing but what it contains. Any other

@@ -120,6 +120,7 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
     ("break_lock", ("x",), {"token": 1}),
     ("break_lock", ("x",), {"token": "1"}),
     ("members", (), {}),
+    ("usage", (), {}),
     ("remove_peer", ("127.0.0.1:1",), {}),
     ("add_peer", ("127.0.0.1:1",), {}),
     ("transfer_leadership", ("127.0.0.1:1",), {}),

@@ -56,6 +56,8 @@ COMMANDS = {
     ),
     "lock": Lines(("app/free -- true",), ("other/free -- true", "flags/free -- true")),
     "locks": Lines(("", "--json")),
+    "usage": Lines(("", "other/", "--json")),
+    "clients": Lines(refused=("",)),
     "break-lock": Lines(("app/broken {broken}",), ("other/lock {other}",)),
     "add": Lines(refused=("127.0.0.1:1",)),
     "remove": Lines(refused=("127.0.0.1:1",)),

@@ -135,6 +135,7 @@ async def jobs(d, n):
     await do(queue.cancel(await do(queue.put(n, delay=ttl(n)))))
     _sync(d).queue(name(n)).counts()
     _sync(d).queues()
+    await do(d.usage(name(n)))
     await do(queue.destroy())
 
 

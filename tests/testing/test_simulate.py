@@ -171,7 +171,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
     wait. These are all methods of `ReplicatedDict` that are not listed here."""
     ReplicatedDict(tmp_path).close()
     reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
-    reads += " get_many queue stream sub ttl values"
+    reads += " get_many queue stream sub ttl usage values"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
     arguments: dict[str, tuple[Any, ...]] = {
         "barrier": (), "clear": (), "close": (), "lease": (), "members": (), "popitem": (), "transaction": (),

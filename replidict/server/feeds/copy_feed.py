@@ -25,7 +25,7 @@ from msgspec import MsgspecError
 from msgspec.structs import replace as replace_in
 
 from replidict.copy.proposals import WINDOW, Write
-from replidict.errors import ClosedError, EncodingError, ReplidictError
+from replidict.errors import ClosedError, EncodingError, ReplidictError, printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.tokens import TokenRecord
 from replidict.node.admin import ClusterAdmin
@@ -39,7 +39,7 @@ from replidict.security import member_of
 from replidict.server.feeds.effect_feed import EffectFeed, EffectFeeds
 from replidict.server.feeds.feed import Feed
 from replidict.server.feeds.log_feed import LogFeed, LogFeeds
-from replidict.status import Status
+from replidict.status import ProgramInfo, Status
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, THIS
 
@@ -62,6 +62,7 @@ class Subscriber(ABC):
 
     connection: FrameConnection
     sends_pings = False
+    old_secret = False
 
     def __init__(self) -> None:
         self.release, self.max_level = THIS, LEVEL
@@ -84,6 +85,11 @@ class Subscriber(ABC):
         """Commands that can't be sent to the leader yet."""
         self.token: TokenRecord | None = None
         """The access token with which the process has connected, if any."""
+        self.program = ""
+        """What the process calls itself, if it has said so."""
+        self.reads = self.writes = 0
+        self.counted = 0, 0
+        """The session and sequence number of the last batch in `writes`, so that a resent one doesn't count twice."""
 
     @property
     @abstractmethod
@@ -112,6 +118,7 @@ class CopyFeed(ABC, Generic[Served]):
         self._reported: object = None
         self._expired = 0
         self._report_at = 0.0
+        cluster.program_sources.append(self._list_programs)
 
     @abstractmethod
     def step(self) -> None:
@@ -182,18 +189,18 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _handle(self, process: Served, message: msg.FromCopy | msg.Request) -> None:
         match message:
-            case msg.Renew():
-                self._renew(process, message)
             case msg.Forward(command):
                 self._forward(process, command)
+            case msg.AskQuery() | msg.Subscribe() | msg.Cancel():
+                self._handle_partial(process, message)
+            case msg.Renew():
+                self._renew(process, message)
             case msg.Report(watchers, times, applied, queued_writes):
                 process.queued_writes = queued_writes
                 process.watchers = watchers
                 if process.feed is not None:
                     process.feed.on_applied(applied)
                 self._node.statistics.add(times)
-            case msg.AskQuery() | msg.Subscribe() | msg.Cancel():
-                self._handle_partial(process, message)
             case _:
                 self._begin_request(process, message)
 
@@ -202,6 +209,7 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a message that only a partial copy may send")
         try:
             if isinstance(message, msg.AskQuery):
+                process.reads += 1
                 if self._can_feed(process) and effects.answer_at_once(message):
                     return
                 effects.ask(message)
@@ -251,6 +259,7 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it sends requests without waiting for the answers")
         number = request.number
         if isinstance(request, msg.AskIndex):
+            process.reads += 1
             self._node.engine.read_index.ask(partial(self._reply_with_index, process, number))
         elif not self._workers.put((id(process), number), partial(self._serve, process, request)):
             self._reply(process, msg.Reply.failed(number, ReplidictError(NO_THREAD)))
@@ -281,6 +290,9 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
+            if (batch := (decoded.session, decoded.sequence)) > process.counted:
+                process.counted = batch
+                process.writes += len(decoded.operations)
         accepted = command if process.feed is None else process.feed.accept(decoded, command)
         if accepted is not None and len(process.commands) < COMMANDS_MAX:
             process.commands.append(accepted)
@@ -425,6 +437,22 @@ class CopyFeed(ABC, Generic[Served]):
         """How many writes wait in the processes, according to their last reports. Any thread may read this."""
         return sum([each.queued_writes for each in list(self._processes.values())])
 
+    def _list_programs(self) -> list[ProgramInfo]:
+        """Describe the processes that use the dict. Any thread may call this."""
+        return [
+            ProgramInfo(
+                name=each.program or each.name,
+                node=self._node.engine.address,
+                release=printable(each.release.version, 40),
+                token=None if each.token is None else each.token.access.name,
+                old_secret=each.old_secret,
+                reads=each.reads,
+                writes=each.writes,
+            )
+            for each in list(self._processes.values())
+            if each.feed is not None
+        ]
+
     def _reported_status(self) -> Status:
         return self._node.status()
 
@@ -448,6 +476,8 @@ class CopyFeed(ABC, Generic[Served]):
             self._node.call(lambda: self._reply(process, reply))
 
     def _reply_to(self, request: msg.Request) -> msg.Reply:
+        if isinstance(request, msg.GetPrograms):
+            return msg.Reply(request.number, programs=self._cluster.programs())
         if not isinstance(request, msg.ChangeMembers):
             return msg.Reply(request.number, members=list(self._cluster.members()))
         change = request.change

@@ -1,0 +1,33 @@
+"""What `usage` does to the writes of a leader with a million keys."""
+
+from __future__ import annotations
+
+from benchmarks.results import Note, Row
+from benchmarks.settings import Measured, Settings
+from benchmarks.suite.benchmark import Benchmark
+from benchmarks.suite.connect import address_of, connected
+
+
+def measure(settings: Settings) -> Measured:
+    keys = settings.pick(1_000_000, 5_000)
+    with settings.cluster() as cluster:
+        cluster.at("leader").call("load_groups", keys=keys)
+        for follower in cluster.followers():
+            follower.client.call("barrier")
+        leader = cluster.at("leader")
+        with connected(address_of(leader), copy=False) as client:
+            for groups, prefix in ((1, ""), (keys, "users/")):
+                for where, caller in (("the leader", leader), ("a program without a copy", client)):
+                    term = leader.call("status")["term"]
+                    leader.call("begin_new_keys")
+                    seconds = caller.call("usage_seconds", prefix=prefix)
+                    figures = {"s": seconds, "longest write ms": leader.call("end_new_keys")}
+                    figures["elections"] = leader.call("status")["term"] - term
+                    leader.call("begin_new_keys")
+                    figures["otherwise ms"] = leader.call("end_new_keys", after=seconds)
+                    yield Row("replidict", {"groups": groups, "called by": where}, figures)
+    yield Note(f"{keys:,} keys. One thread on the leader adds and deletes a key in turn, without a pause")
+    yield Note("otherwise: the longest write in as many seconds without `usage`")
+
+
+BENCHMARK = Benchmark("usage", "usage() of a million keys, three nodes", measure, by_default=False)

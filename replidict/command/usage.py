@@ -1,0 +1,107 @@
+"""The commands that show who uses what: `usage` and `clients`."""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import click
+from msgspec.structs import asdict
+
+from replidict.client import Client, UnreachableError
+from replidict.command.literals import hint_at_prefix, shown, utf8
+from replidict.command.lock import connect_without_copy
+from replidict.command.options import Protection, as_json_option, node_options, nodes_of, reaching
+from replidict.command.output import Failure, counted, print_json, print_table, size
+from replidict.errors import AccessDenied, ReplidictError, printable
+from replidict.protocol import client_messages as msg
+from replidict.status import ProgramInfo, busiest_first
+
+ROWS_MAX = 40
+"""How many prefixes the table has. With more, the largest would scroll off the screen."""
+
+
+@click.command()
+@click.argument("prefix", type=utf8, default="")
+@as_json_option
+@node_options
+def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Protection) -> None:
+    """Show which prefixes take the most room.
+
+    Like du, this groups the keys under PREFIX by their next "/". The keys without one share a row, which is named
+    PREFIX. Sizes are counted as for the dict's limit.
+    """
+    hint_at_prefix(prefix, shown(prefix.rstrip("*")) or "no prefix")
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as unreadable:
+            found = d.usage(prefix)
+        for warning in unreadable:
+            click.echo(f"Warning: {printable(str(warning.message))}", err=True)
+        if d.status().leader is None:
+            click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
+    if as_json:
+        print_json({"usage": [*map(asdict, found)]})
+        return
+    total = sum(each.used_bytes for each in found)
+    rows = [
+        (shown(each.prefix, not each.prefix), each.keys, size(each.used_bytes), f"{each.used_bytes / total:.0%}")
+        for each in found[:ROWS_MAX]
+    ]
+    print_table(["prefix", "keys", "size", "share"], rows)
+    if rest := found[ROWS_MAX:]:
+        keys, used = sum(each.keys for each in rest), sum(each.used_bytes for each in rest)
+        click.echo(f"and {len(rest):,} more, with {counted(keys)} and {size(used)}: --json lists them all")
+
+
+@click.command()
+@as_json_option
+@reaching
+def clients(connect: Callable[..., Client], as_json: bool) -> None:
+    """List the programs that use the cluster.
+
+    These are the connected and attached programs of all members, with the busiest writer first. Reads and writes count
+    from when a program came to its node. Reads from a program's own copy never reach the node, so they don't count.
+
+    If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
+    secret or a certificate.
+    """
+    with connect() as first:
+        status = first.request(msg.GetStatusRequest).status
+
+        def ask(address: str) -> list[ProgramInfo]:
+            if address == status.address:
+                return first.request(msg.ListProgramsRequest).programs
+            with connect(address) as client:
+                if client.cluster_id != first.cluster_id or client.node_address != address:
+                    raise UnreachableError(f"from here, {address} leads to another node")
+                return client.request(msg.ListProgramsRequest).programs
+
+        addresses = [str(status.address), *status.peers]
+        with ThreadPoolExecutor(len(addresses)) as pool:
+            answers = {address: pool.submit(ask, address) for address in addresses}
+    found: list[ProgramInfo] = []
+    missing = []
+    for address, answer in answers.items():
+        try:
+            found += answer.result()
+        except AccessDenied:
+            raise
+        except ReplidictError as error:
+            missing.append({"node": address, "error": str(error)})
+            click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
+    if len(missing) == len(addresses):
+        raise Failure("no member has listed its programs")
+    found = busiest_first(found)
+    if as_json:
+        print_json({"clients": [*map(dataclasses.asdict, found)], "missing": missing})
+        return
+    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in found]
+    print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+
+
+def _access(program: ProgramInfo) -> str:
+    if program.token is not None:
+        return f"token {shown(program.token)}"
+    return "old secret" if program.old_secret else "full"
