@@ -152,24 +152,25 @@ class Jobs:
         store: Any = self._store
         self._is_writing = True
 
-        def write() -> float:
-            longest = 0.0
+        def write() -> dict[str, float]:
+            longest = most_cpu = 0.0
             while self._is_writing:
-                start = perf_counter()
+                start, cpu = perf_counter(), process_time()
                 if "users/new" in store.dict:
                     del store.dict["users/new"]
                 else:
                     store.dict["users/new"] = b""
                 longest = max(longest, perf_counter() - start)
-            return longest
+                most_cpu = max(most_cpu, process_time() - cpu)
+            return {"longest write ms": longest * 1e3, "CPU ms": most_cpu * 1e3}
 
         self._longest = ThreadPoolExecutor(1).submit(write)
 
-    def end_new_keys(self, *, after: float = 0.0) -> float:
-        """Stop writing after so many seconds, and return how long the longest write took, in milliseconds."""
+    def end_new_keys(self, *, after: float = 0.0) -> dict[str, float]:
+        """Stop writing after so many seconds, and return how long the longest write took."""
         threading.Event().wait(after)
         self._is_writing = False
-        return self._longest.result() * 1e3
+        return self._longest.result()
 
     def advance(self, *, entries: int, threads: int, seconds: float) -> int:
         """Write single values from several threads until the commit index has advanced by `entries`, but for at most

@@ -21,13 +21,14 @@ def measure(settings: Settings) -> Measured:
                     term = leader.call("status")["term"]
                     leader.call("begin_new_keys")
                     seconds = caller.call("usage_seconds", prefix=prefix)
-                    figures = {"s": seconds, "longest write ms": leader.call("end_new_keys")}
+                    figures = {"s": seconds, **leader.call("end_new_keys")}
                     figures["elections"] = leader.call("status")["term"] - term
                     leader.call("begin_new_keys")
-                    figures["otherwise ms"] = leader.call("end_new_keys", after=seconds)
+                    figures["otherwise ms"] = leader.call("end_new_keys", after=min(seconds, 5.0))["longest write ms"]
                     yield Row("replidict", {"groups": groups, "called by": where}, figures)
     yield Note(f"{keys:,} keys. One thread on the leader adds and deletes a key in turn, without a pause")
-    yield Note("otherwise: the longest write in as many seconds without `usage`")
+    yield Note("CPU: the most that the leader's process computed during one write. Other load hardly affects this")
+    yield Note("otherwise: the longest write in up to five seconds without `usage`")
 
 
 BENCHMARK = Benchmark("usage", "usage() of a million keys, three nodes", measure, by_default=False)

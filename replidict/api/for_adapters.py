@@ -23,11 +23,13 @@ from replidict.machine.access.rights import Touch
 from replidict.machine.access.rights import outermost as outermost
 from replidict.machine.access.rights import redacted as redacted
 from replidict.machine.outcomes import Item
+from replidict.operations import quotas
 from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.operations.arguments import seconds_of as seconds_of
 from replidict.operations.operations import Modifiers
 from replidict.options import parse_size as parse_size
+from replidict.status import Quota
 from replidict.version import OLDEST
 
 REQUEST_BYTES = 512 * 1024
@@ -251,6 +253,13 @@ def supports_quotas(d: ReplicatedDict[Any, Any]) -> bool:
 def full_prefix(d: ReplicatedDict[Any, Any], prefix: str) -> str:
     """Return what a prefix within a sub-dict is in the whole dict."""
     return d._core.keyspace.prefix + prefix
+
+
+def fullest_quotas(d: ReplicatedDict[Any, Any], seconds: float) -> list[Quota]:
+    """Return the quotas with a plain read, which needs no leader. The fullest come first. One that evicts is meant to
+    be full, so it counts as half as full."""
+    found = d._core.run(quotas.listed, seconds, d._core.keyspace.prefix, False)
+    return sorted(found, key=lambda quota: quota.used_bytes / quota.max_bytes / (1 + quota.evict), reverse=True)
 
 
 def has_failed(d: ReplicatedDict[Any, Any]) -> bool:

@@ -14,10 +14,12 @@ from replidict.copy.statistics import Recent
 from replidict.copy.waiting import acting_for as acting_for
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
+from replidict.operations.usage import prepare_usage
 from replidict.operations.value_codec import Typing, ValueCodec
 from replidict.options import Options
 from replidict.schedules.records import decode_record, described, records_of
 from replidict.server.node_runner import NodeRunner
+from replidict.status import Usage
 
 
 def core_of(d: ReplicatedDict[K, V]) -> DictCore[K, V]:
@@ -104,6 +106,12 @@ def let_attach(d: ReplicatedDict[Any, Any]) -> None:
 def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, limit: int) -> list[str]:
     """Return up to `limit` str keys that start with `prefix` and are greater than `after`, sorted."""
     return core_of(d).keyspace.keys(prefix, after, limit)
+
+
+def largest_prefixes_of(d: ReplicatedDict[Any, Any], limit: int) -> tuple[Usage, ...]:
+    """Return the first rows of `d.usage()`, without making the others."""
+    core = core_of(d)
+    return core.run(prepare_usage, core.keyspace, "", None, limit)()
 
 
 def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: float) -> list[JobRecord]:

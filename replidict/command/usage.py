@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 from msgspec.structs import asdict
 
+from replidict.api.for_adapters import fullest_quotas
 from replidict.client import Client, UnreachableError
 from replidict.command.literals import hint_at_prefix, shown, utf8
 from replidict.command.lock import connect_without_copy
@@ -17,7 +18,7 @@ from replidict.command.options import Protection, as_json_option, node_options, 
 from replidict.command.output import Failure, counted, print_json, print_table, size
 from replidict.errors import AccessDenied, ReplidictError, printable
 from replidict.protocol import client_messages as msg
-from replidict.status import ProgramInfo, busiest_first
+from replidict.status import ProgramInfo, Quota, busiest_first
 
 ROWS_MAX = 40
 """How many prefixes the table has. With more, the largest would scroll off the screen."""
@@ -39,6 +40,7 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
             found = d.usage(prefix)
         for warning in unreadable:
             click.echo(f"Warning: {printable(str(warning.message))}", err=True)
+        quotas = {each.prefix: each for each in fullest_quotas(d, timeout)}
         if d.status().leader is None:
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
     if as_json:
@@ -46,13 +48,23 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
         return
     total = sum(each.used_bytes for each in found)
     rows = [
-        (shown(each.prefix, not each.prefix), each.keys, size(each.used_bytes), f"{each.used_bytes / total:.0%}")
+        (
+            shown(each.prefix, not each.prefix),
+            each.keys,
+            size(each.used_bytes),
+            f"{each.used_bytes / total:.0%}",
+            _limit(quotas.get(each.prefix)),
+        )
         for each in found[:ROWS_MAX]
     ]
-    print_table(["prefix", "keys", "size", "share"], rows)
+    print_table(["prefix", "keys", "size", "share", "quota"], rows)
     if rest := found[ROWS_MAX:]:
         keys, used = sum(each.keys for each in rest), sum(each.used_bytes for each in rest)
         click.echo(f"and {len(rest):,} more, with {counted(keys)} and {size(used)}: --json lists them all")
+
+
+def _limit(quota: Quota | None) -> str | None:
+    return None if quota is None else size(quota.max_bytes) + (", evicts" if quota.evict else "")
 
 
 @click.command()

@@ -1,7 +1,7 @@
 """A `prometheus_client` collector that exports the metrics of a node in your own process.
 
 `replidict serve` uses the same collector for `GET /metrics`, so the metrics have the same names there. No label
-contains a key of the dict, but the prefix of each queue is a label.
+contains a key of the dict, but the prefix of each queue and quota is a label.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from prometheus_client import registry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from typing_extensions import override
 
-from replidict import JobCounts, ReplicatedDict, ReplidictError, Status, __version__
-from replidict.api.for_adapters import copies_everything
+from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, __version__
+from replidict.api.for_adapters import copies_everything, fullest_quotas
 
 ROLES = get_args(get_type_hints(Status)["role"])
 GAUGES = {
@@ -45,10 +45,13 @@ COUNTERS = {
     "entries_resent": "Log entries that this leader sent more than once",
 }
 QUEUES_TIMEOUT = 1.0
-"""How long a process without a full copy waits for the counts of the queues, in seconds."""
+"""How long a process without a full copy waits for the counts of the queues, and for the quotas, in seconds."""
 
 MAX_QUEUES, OTHER_QUEUES = 200, "(other)"
 """How many queues have a label of their own, and the label of the sum of all others."""
+
+MAX_QUOTAS = 200
+"""How many quotas have a label of their own."""
 
 _CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
 
@@ -63,10 +66,26 @@ def _limited(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
     return shown | {OTHER_QUEUES: JobCounts(*map(sum, zip(*others, strict=True)))}
 
 
-class Collector(registry.Collector):
-    """Exports `ReplicatedDict.status()` and the counts of all queues as metrics. Each scrape reads them anew.
+def _quota_metrics(quotas: list[Quota]) -> Iterable[Metric]:
+    """Yield the totals of all quotas, and the figures of the first ones."""
+    yield GaugeMetricFamily("replidict_quotas", "Quotas that are set", len(quotas))
+    yield CounterMetricFamily("replidict_evicted", "Keys evicted by all quotas", sum(each.evicted for each in quotas))
+    for kind, field, meaning in (
+        (GaugeMetricFamily, "used_bytes", "Size of the keys that count towards each quota"),
+        (GaugeMetricFamily, "max_bytes", "Limit of each quota"),
+        (CounterMetricFamily, "evicted", "Keys evicted by each quota"),
+    ):
+        family = kind(f"replidict_quota_{field}", meaning, labels=["prefix", "evict"])
+        for quota in quotas[:MAX_QUOTAS]:
+            family.add_metric([quota.prefix, str(quota.evict).lower()], getattr(quota, field))
+        yield family
 
-    The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`.
+
+class Collector(registry.Collector):
+    """Exports `ReplicatedDict.status()`, the quotas and the counts of all queues. Each scrape reads them anew.
+
+    The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`. Only the
+    200 fullest quotas have their own label, but `replidict_evicted_total` covers all quotas.
 
     With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
     counts that the previous scrape has asked for.
@@ -89,26 +108,29 @@ class Collector(registry.Collector):
             raise TypeError(f"{d!r} is not a ReplicatedDict")
         self._dict: ReplicatedDict[Any, Any] = getattr(d, "sync", d)
         self._queues: dict[str, JobCounts] = {}
+        self._quotas: list[Quota] = []
 
-    def _read_queues(self, timeout: float) -> None:
+    def _read_counts(self, timeout: float) -> None:
         try:
             self._queues = self._dict.queues(timeout=timeout)
+            self._quotas = fullest_quotas(self._dict, timeout)
         except ReplidictError:  # for instance because the node has stopped
             self._queues = {}
+            self._quotas = []
 
-    def _update_queues(self) -> None:
+    def _update_counts(self) -> None:
         if copies_everything(self._dict):
-            self._read_queues(0)
+            self._read_counts(0)
         elif (loop := asyncio._get_running_loop()) is None:
-            self._read_queues(QUEUES_TIMEOUT)
+            self._read_counts(QUEUES_TIMEOUT)
         else:
-            loop.run_in_executor(None, self._read_queues, QUEUES_TIMEOUT)
+            loop.run_in_executor(None, self._read_counts, QUEUES_TIMEOUT)
 
     @override
     def collect(self) -> Iterable[Metric]:
         return self._collect(lambda prefix: True)
 
-    def _collect(self, sees_queue: Callable[[str], bool]) -> Iterable[Metric]:
+    def _collect(self, sees_prefix: Callable[[str], bool]) -> Iterable[Metric]:
         status = self._dict.status()
         for name, meaning in GAUGES.items():
             yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
@@ -141,12 +163,14 @@ class Collector(registry.Collector):
                 voters.add_metric([zone], count)
             yield voters
         jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
-        self._update_queues()
-        seen = {prefix: counts for prefix, counts in self._queues.items() if sees_queue(prefix)}
+        self._update_counts()
+        seen = {prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)}
         for prefix, counts in _limited(seen).items():
             for state, count in counts._asdict().items():
                 jobs.add_metric([prefix, state], count)
         yield jobs
+        if quotas := [quota for quota in self._quotas if sees_prefix(quota.prefix)]:
+            yield from _quota_metrics(quotas)
         about = {
             "version": __version__,
             "address": status.address or "",

@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import TypeVar
 
 import msgspec
 
 from replidict.copy.effects import Answer, Row
 from replidict.copy.queries import SumUsage, pack_text, unpack_text
-from replidict.machine.size.total import JOB_BYTES
+from replidict.machine.queues import JOB_BYTES
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import yield_gil
 
@@ -28,7 +28,7 @@ Element = TypeVar("Element")
 PIECE = 250
 """How many keys or groups are handled before other threads get the GIL, which a write needs many times."""
 
-KEYS_PER_TABLE = 1000
+KEYS_PER_TABLE, GROUPS_PER_BLOCK = 1000, 16
 
 
 class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
@@ -47,7 +47,7 @@ def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | No
     tables = _count(machine, unpack_text(query.prefix), only)
     runs = []
     while tables:
-        runs.append(_drain(sorted(tables.pop().values())[: query.limit]))
+        runs.append(_packed(sorted(tables.pop().values())[: query.limit]))
         yield_gil()
     groups = islice(heapq.merge(*runs), query.limit)
     return Answer(rows=[Row(b"", msgspec.msgpack.encode(piece), 0, 0) for piece in _in_pieces(groups)])
@@ -95,8 +95,9 @@ def _in_pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
         yield_gil()
 
 
-def _drain(groups: list[_Group]) -> Iterable[_Group]:
-    """Yield the groups in order, and let go of each."""
-    groups.reverse()
-    while groups:
-        yield groups.pop()
+def _packed(groups: list[_Group]) -> Iterator[_Group]:
+    """Return an iterator that keeps the groups encoded until they are due, so that the garbage collector has little to
+    search."""
+    starts = range(0, len(groups), GROUPS_PER_BLOCK)
+    blocks = [msgspec.msgpack.encode(groups[start : start + GROUPS_PER_BLOCK]) for start in starts]
+    return chain.from_iterable(map(_decode_groups, blocks))

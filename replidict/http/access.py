@@ -122,9 +122,9 @@ class Caller:
         """Whether the caller may read a key of the whole dict."""
         return self._token is None or self._token.access.may_read(full_key)
 
-    def sees_queue(self, prefix: str) -> bool:
-        """Whether the caller may read a queue."""
-        return self._token is None or self._token.access.allows(Touch("entries", self._under + prefix, writes=False))
+    def sees_prefix(self, prefix: str) -> bool:
+        """Whether the caller may read all keys with a prefix, such as those of a queue or a quota."""
+        return self.sees_key(self._under + prefix)
 
     def sees_lock(self, lock: LockInfo) -> bool:
         """Whether the caller may know of a lock."""

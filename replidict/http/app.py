@@ -70,13 +70,13 @@ BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.
 
 
 class _ShownMetrics:
-    """The metrics of a node, without the queues that a caller may not read, and those of a registry."""
+    """The metrics of a node, without the queues and quotas that a caller may not read, and those of a registry."""
 
     def __init__(self, node: Collector, registry: CollectorRegistry, caller: Caller) -> None:
         self._node, self._registry, self._caller = node, registry, caller
 
     def collect(self) -> Iterator[Metric]:
-        yield from self._node._collect(self._caller.sees_queue)
+        yield from self._node._collect(self._caller.sees_prefix)
         yield from self._registry.collect()
 
 
@@ -408,7 +408,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         yield
         store.close()
-        live.bulkhead.close()
+        live.close()
         values.close()
 
     app = Starlette(

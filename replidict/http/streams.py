@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch, limit_to
+from replidict.api.for_adapters import fullest_quotas
 from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node, schedules_of
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
@@ -29,12 +30,13 @@ from replidict.api.watch import Change
 from replidict.errors import AccessDenied, DecodingError, EncodingError, HistoryLost, ReplidictError
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
+from replidict.http.prefixes import LargestPrefixes, prefix_rows
 from replidict.http.problems import Problem
 from replidict.http.requests import json_of, parameters_of
 from replidict.http.values import StoredValues
 from replidict.machine.codec import Json, to_json
 from replidict.runtime.shares import Shares
-from replidict.status import LockInfo, Member, Status
+from replidict.status import LockInfo, Member, ProgramInfo, Quota, Status, Usage, busiest_first
 from replidict.version import __version__
 
 # -- event stream -----------------------------------------------------------------------------------------------------
@@ -204,7 +206,8 @@ def _shown(data: bytes | None, decode: Callable[[object, bytes], Any], wary: boo
 # 1. All streams share the same queries to the node. While no stream is open, the node isn't queried.
 # 2. A stream sends only the newest data, so a slow client misses some updates.
 # 3. The list of members comes from the leader, and everything else from this node. The leader is queried separately, so
-#    that the rest of the page stays up to date during an election.
+#    that the rest of the page stays up to date during an election. So are the programs and the prefixes.
+# 4. The first event waits briefly for the members, so that the page doesn't open with an empty or outdated table.
 
 
 MAX_PAGES = 32
@@ -220,10 +223,13 @@ WITHIN = 10.0
 """How long a query may take, in seconds."""
 
 READ_WITHIN = 1.0
-"""How long to wait for the locks or the queues, in seconds. Without them, the page still shows an outage."""
+"""How long to wait for the locks, quotas or queues, in seconds. Without them, the page still shows an outage."""
 
 MAX_LOCKS = 200
 """The maximum number of locks that the page lists. `Status.locks` says how many there are in total."""
+
+MAX_PROGRAMS = 50
+"""The maximum number of programs that the page lists."""
 
 MAX_QUEUES, MAX_FAILED, MAX_FAILED_PER_QUEUE = 200, 50, 10
 """The maximum number of queues that the page lists, and of failed jobs: in total, and of one queue."""
@@ -241,11 +247,15 @@ class _Page(NamedTuple):
     queues: dict[str, JobCounts]
     failed_jobs: list[dict[str, Any]]
     schedules: list[dict[str, Any]]
+    prefixes: tuple[Usage, ...]
+    quotas: list[Quota]
+    programs: list[ProgramInfo]
     for_everybody: dict[str, object]
 
     def event_for(self, caller: Caller) -> str:
         """Return the data as one event."""
-        queues = {prefix: counts for prefix, counts in self.queues.items() if caller.sees_queue(prefix)}
+        queues = {prefix: counts for prefix, counts in self.queues.items() if caller.sees_prefix(prefix)}
+        programs = self.programs if caller.token_id is None else []
         shown = {
             **self.for_everybody,
             "status": dataclasses.asdict(caller.shown(self.status)),
@@ -256,6 +266,9 @@ class _Page(NamedTuple):
             "failed_jobs": [job for job in self.failed_jobs if job["prefix"] in queues],
             "failed_job_count": sum(counts.failed for counts in queues.values()),
             "schedules": [schedule for schedule in self.schedules if schedule["prefix"] in queues],
+            "prefixes": prefix_rows(self.prefixes, self.quotas, caller.sees_prefix),
+            "clients": [*map(dataclasses.asdict, programs[:MAX_PROGRAMS])],
+            "client_count": len(programs),
         }
         return f"data: {to_json(shown)}\n\n"
 
@@ -265,11 +278,19 @@ class Live:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
-        self.bulkhead = Bulkhead("page", 2, 2)
+        self._asking = Bulkhead("page", 3, 3)
+        self._counting = Bulkhead("prefixes", 1, 1)
         self._open = Shares()
         self._tasks: list[asyncio.Task[None]] = []
         self._next: asyncio.Future[_Page | None]
         self._members: tuple[Member, ...] = ()
+        self._programs: list[ProgramInfo] = []
+        self._prefixes = LargestPrefixes(d)
+
+    def close(self) -> None:
+        """Close the bulkheads, so that they don't start any new calls."""
+        self._asking.close()
+        self._counting.close()
 
     async def live(self, request: Request) -> Response:
         """GET /live."""
@@ -281,7 +302,10 @@ class Live:
             raise Problem("busy", f"{self._open.total} pages are connected, and this node takes no more: try another")
         if self._open.total == 1:
             self._next = asyncio.get_running_loop().create_future()
-            polls = self._poll_members(), self._poll_node()  # they act for no caller, so they get a new context
+            self._members, self._programs = (), []
+            asked = asyncio.Event()
+            polls = self._poll_members(asked), self._poll_programs(), self._poll_prefixes(), self._poll_node(asked)
+            # They act for no caller, so they get a new context.
             self._tasks = [asyncio.create_task(poll, context=contextvars.Context()) for poll in polls]
         return EventStream(self._events(caller), partial(self._ended, caller))
 
@@ -303,12 +327,27 @@ class Live:
         except ReplidictError:  # the token can't be checked
             yield ": this node has stopped\n\n"
 
-    async def _poll_members(self) -> None:
+    async def _poll_members(self, asked: asyncio.Event) -> None:
         while True:
             self._members = await self._or(self._members, self._dict.members)
+            asked.set()
             await asyncio.sleep(EVERY)
 
-    async def _poll_node(self) -> None:
+    async def _poll_programs(self) -> None:
+        while True:
+            self._programs = await self._or([], core_of(self._dict).runner.cluster.programs)
+            await asyncio.sleep(EVERY)
+
+    async def _poll_prefixes(self) -> None:
+        while True:
+            with contextlib.suppress(Problem, ReplidictError):  # the page shows the age of the last count
+                await self._counting.run(self._prefixes.refresh, WITHIN)
+            await asyncio.sleep(EVERY)
+
+    async def _poll_node(self, members_asked: asyncio.Event) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(READ_WITHIN):
+                await members_asked.wait()
         page: _Page | None = None
         while True:
             page = await self._or(page, self._describe)
@@ -328,22 +367,27 @@ class Live:
     async def _or(self, before: Any, call: Callable[[], Any]) -> Any:
         """Run `call` in a thread. Returns its result, or `before` if it fails."""
         with contextlib.suppress(Problem, ReplidictError):
-            return await self.bulkhead.run(call, WITHIN)
+            return await self._asking.run(call, WITHIN)
         return before
 
     def _describe(self) -> _Page:
         locks: tuple[LockInfo, ...] = ()
+        quotas: list[Quota] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, the status below says so
             locks = core_of(self._dict).lock_infos(seconds=READ_WITHIN)
+            quotas = fullest_quotas(self._dict, READ_WITHIN)
         for_everybody = {
             "now": time.time(),
             "release": __version__,
             "runs_node": runs_node(self._dict),
             "recent": dataclasses.asdict(recent_of(self._dict)),
             "disk_bytes": disk_bytes_of(self._dict),
+            "prefixes_as_of": self._prefixes.as_of,
         }
         status, (queues, failed) = self._dict.status(), self._describe_queues()
-        return _Page(status, self._members, locks, queues, failed, self._describe_schedules(queues), for_everybody)
+        schedules = self._describe_schedules(queues)
+        prefixes, programs = self._prefixes.found, busiest_first(self._programs)
+        return _Page(status, self._members, locks, queues, failed, schedules, prefixes, quotas, programs, for_everybody)
 
     def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:
         """Return the counts of the queues, and the oldest failed jobs. The values of the jobs are left out."""

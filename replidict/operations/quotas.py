@@ -28,12 +28,13 @@ def set_quota(
     yield from waiter.write(Prepared(cmd.SetQuota(whole, max_bytes, evict), 32 + len(whole)), seconds)
 
 
-def listed(waiter: Waiter, seconds: float, under: str) -> Steps[tuple[Quota, ...]]:
+def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True) -> Steps[tuple[Quota, ...]]:
     """Return the quotas whose prefixes begin with `under`, sorted, and without that beginning."""
     if waiter.copy.feature_level.current < cmd.SetQuota.level:
         yield from waiter.until_readable(seconds)
-        yield from waiter.read_barrier(seconds)
+        if linearizable:
+            yield from waiter.read_barrier(seconds)
         if waiter.copy.feature_level.current < cmd.SetQuota.level:
             return ()  # and a node of release 0.5.0 would not understand the query
-    found = (yield from asking(waiter, Quotas(), seconds, linearizable=True)).quotas
+    found = (yield from asking(waiter, Quotas(), seconds, linearizable)).quotas
     return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in found if each[0].startswith(under))

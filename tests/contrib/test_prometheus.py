@@ -100,3 +100,18 @@ def test_only_the_largest_queues_have_a_label(replidict_dict: Dict, monkeypatch:
     collector = Collector(replidict_dict)
     assert waiting(collector.collect()) == {"a/3/": 3, "b/": 4, "(other)": 3}
     assert waiting(collector._collect(lambda prefix: prefix != "b/")) == {"a/2/": 2, "a/3/": 3, "(other)": 1}
+
+
+def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
+    """A quota that is about to refuse writes goes before a cache that is full. The totals cover all quotas."""
+    monkeypatch.setattr("replidict.contrib.prometheus.MAX_QUOTAS", 2)
+    for prefix, size, count in (("a/", 720, 3), ("b/", 700, 2), ('"strict"\n', 600, 1)):
+        d.set_quota(prefix, 1000, evict=count > 1)
+        for number in range(count):
+            d[f"{prefix}{number}"] = bytes(size)
+    found = {name: samples for name, (_, _, samples) in collected(d).items()}
+    strict, cache = {"prefix": '"strict"\n', "evict": "false"}, {"prefix": "a/", "evict": "true"}
+    assert found["replidict_quota_used_bytes"] == [(strict, 873), (cache, 986)]
+    assert found["replidict_quota_max_bytes"] == [(strict, 1000), (cache, 1000)]
+    assert found["replidict_quota_evicted"] == [(strict, 0), (cache, 2)]
+    assert (found["replidict_quotas"], found["replidict_evicted"]) == ([({}, 3)], [({}, 3)])

@@ -14,8 +14,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
-from replidict import ReplicatedDict
-from replidict.http import asgi, streams
+from replidict import Options, ReplicatedDict
+from replidict.http import asgi, prefixes, streams
 from replidict.http.streams import Live
 from replidict.runtime import threads
 from tests.support.clusters import Dict, cluster, credentials, leader_of, wait_until
@@ -23,6 +23,8 @@ from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving
 from tests.support.http import client as client
 from tests.support.http import port as port
+from tests.support.two_programs import node_and_token
+from tests.support.wire import SECRET
 
 FILES = {each.name: each.read_text() for each in files("replidict.http").joinpath("static").iterdir()}
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
@@ -124,6 +126,55 @@ def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
         assert message["recent"]["elections"][0]["address"] == message["status"]["leader"]
         assert message["disk_bytes"] > 4096
         held.release()
+
+
+def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monkeypatch):
+    """It waits for the leader's answer, even if that takes longer than the rest of the page."""
+    members = ReplicatedDict.members
+    monkeypatch.setattr(ReplicatedDict, "members", lambda d: time.sleep(0.2) or members(d))
+    monkeypatch.setattr(streams, "READ_WITHIN", 60)
+    with cluster(tmp_path, options=Options(election_timeout=2.0)) as nodes:
+        follower = next(node for node in nodes if node is not leader_of(nodes))
+        wait_until(lambda: all(each.release for each in members(follower)), "it has met the others")
+        with serving(follower) as (port, _), EventSource(port, path="/live") as source:
+            shown = source.message()["members"]
+    assert [None in (each["release"], each["match_index"], each["last_contact"]) for each in shown] == [False] * 3
+
+
+def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
+    """After a count of one second, it pauses for fifty. A dict that hasn't changed is not counted again."""
+    now, count = [0.0], prefixes.largest_prefixes_of
+    monkeypatch.setattr(prefixes, "clock", lambda: now[-1])
+    monkeypatch.setattr(prefixes, "largest_prefixes_of", lambda *given: now.append(now[-1] + 1) or count(*given))
+    largest = prefixes.LargestPrefixes(d)
+    for at, keys in ((0, 1), (50, 1), (52, 3)):
+        d[f"a/{at}"] = 0
+        now.append(at)
+        largest.refresh()
+        assert largest.found[0].keys == keys
+    now.append(1000)
+    largest.refresh()
+    assert now[-1] == 1000
+
+
+def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
+    """The same goes for the quotas, also in the metrics. The page is served by a program without a copy."""
+    with (
+        node_and_token(tmp_path) as (node, token),
+        ReplicatedDict.connect(node.status().address, secret=SECRET, copy=False, timeout=60) as d,
+        serving(d, token=TOKEN) as (port, _),
+    ):
+        for prefix in ("", "app/inner/", "other/"):
+            d.set_quota(prefix, 2**20)
+        with EventSource(port, path="/live", token=TOKEN) as own:
+            wait_until(lambda: (page := own.message())["prefixes_as_of"] and page["clients"], "all is shown")
+            with EventSource(port, path="/live", token=token) as limited:
+                page = limited.message()
+        assert {each["prefix"] for each in page["prefixes"]} - {"app/inner/"} == {"app/", "flags/"}
+        assert (page["clients"], page["client_count"]) == ([], 0)
+        with client_of(node, token=TOKEN) as client:
+            metrics = client.get("/metrics", headers={"Authorization": f"Bearer {token}"}).text
+        assert set(re.findall('prefix="(.*?)"', metrics)) == {"app/inner/"} and "replidict_quotas 1.0" in metrics
 
 
 def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,9 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 
 from replidict import Options, ReplicatedDict
+from replidict.remote import link
 from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
-from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.clusters import Dict, cluster, credentials, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
 from tests.support.http import port as port
 from tests.support.internals import runner_of
@@ -244,14 +245,12 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
     ):
         chromium.get(f"http://localhost:{port}/")
         browser.shows("#figures", "Keys")
-        assert not browser.driver.find_element(By.ID, "processes").is_displayed()
         program = "from replidict import ReplicatedDict; d = ReplicatedDict.attach('d'); d['a'] = 1; input()"
         with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stdin=subprocess.PIPE) as process:
-            browser.shows("#attached li", f"process {process.pid}")
+            browser.shows("#clients tbody tr", f":{process.pid} python")
             assert browser.fits(360)
             process.communicate(b"\n")
-        wait_until(lambda: browser.texts("#attached li") == [], "it is gone", 30)
-        assert not browser.driver.find_element(By.ID, "processes").is_displayed()
+        wait_until(lambda: len(browser.texts("#clients tbody tr")) == 1, "it is gone", 30)
 
 
 def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
@@ -366,3 +365,23 @@ def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, 
         assert not browser.texts("#failed img, #queues i, #schedules i") and browser.fits(360)
         jobs.retry(1)
         wait_until(lambda: not browser.texts("#failed tbody tr"), "no job has failed", 30)
+
+
+def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch):
+    """A prefix has bars for its share and its quota. Markup in a prefix or in a program's name has no effect."""
+    markup = "<img src=x><b>bold"
+    monkeypatch.setattr(link, "program_name", lambda: markup)
+    with (
+        cluster(tmp_path, 1) as [node],
+        ReplicatedDict.connect(node.status().address, timeout=60, **credentials()) as d,
+        serving(node) as (port, _),
+        tab(chromium) as browser,
+    ):
+        d[f"{markup}/key"] = bytes(90 * 1024)
+        d.set_quota(f"{markup}/", 100 * 1024)
+        chromium.get(f"http://localhost:{port}/")
+        for text in (f"{markup}/", "90% of 100 KiB"):
+            browser.shows("#prefixes tbody tr", text)
+        browser.shows("#clients tbody tr", markup)
+        assert "--filled: 90." in chromium.find_element(By.CSS_SELECTOR, "#prefixes .bar.late").get_attribute("style")
+        assert not browser.texts("main img, main b") and browser.fits(360)

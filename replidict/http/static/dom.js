@@ -27,7 +27,8 @@ export function keep(parent, items, make, fill) {
   });
 }
 
-// Show these rows in a table. A cell is a text, [text, class], or {parts: [[text, class], ...]}.
+// Show these rows in a table. A cell is a text, [text, class], or {parts: [[text, class], ...]}. A part that is a bar
+// has a third member: the fraction that is filled.
 export function fillTable(table, rows) {
   const labels = [...table.tHead.rows[0].cells].map((cell) => cell.textContent);
   const numbers = [...table.tHead.rows[0].cells].map((cell) => cell.classList.contains("number"));
@@ -43,9 +44,10 @@ export function fillTable(table, rows) {
   keep(table.tBodies[0], rows, makeRow, (row, cells) => {
     cells.forEach((cell, number) => {
       const parts = cell.parts ?? [Array.isArray(cell) ? cell : [cell, ""]];
-      keep(row.cells[number].firstElementChild, parts, () => element("span"), (part, [text, className]) => {
+      keep(row.cells[number].firstElementChild, parts, () => element("span"), (part, [text, className, filled]) => {
         setText(part, text);
         if (part.className !== className) part.className = className;
+        if (filled !== undefined) part.style.setProperty("--filled", `${100 * filled}%`);
       });
     });
   });

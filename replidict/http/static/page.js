@@ -8,6 +8,7 @@ import {bytes, count, duration, latency, plural, rate} from "./words.js";
 
 const LATE = 3; // seconds without contact after which a member is highlighted
 const OVERDUE = 60; // seconds after its next time at which a schedule is highlighted
+const NEARLY_FULL = 0.8; // the share of a quota above which it is highlighted
 const SHORTEST = 30; // the fewest intervals in a chart, even if the node was just started
 const listed = new Intl.ListFormat("en");
 
@@ -30,7 +31,8 @@ function render(live) {
   queues(live);
   schedules(live);
   failedJobs(live);
-  processes(status);
+  prefixes(live);
+  clients(live);
   elections(live.recent.elections);
 }
 
@@ -231,9 +233,36 @@ function failedJobs({failed_jobs: shown, failed_job_count: total}) {
   setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}` : "");
 }
 
-function processes({attached}) {
-  keep(byId("attached"), attached, () => element("li"), (item, pid) => setText(item, `process ${pid}`));
-  show(byId("processes"), attached.length > 0);
+function prefixes({prefixes: shown, prefixes_as_of: asOf, now, status}) {
+  const rows = shown.map(({prefix, keys, used_bytes: used, quota}) => {
+    const name = prefix || [quota ? "all keys" : "keys without a slash", "none"];
+    const share = {parts: bar(used / Math.max(status.dict_bytes, used, 1))};
+    return [name, share, bytes(used), keys === null ? "–" : count(keys), quota ? quotaCell(quota) : "–"];
+  });
+  fillTable(byId("prefixes"), rows);
+  show(byId("prefixes-card"), rows.length > 0);
+  setText(byId("prefixes-age"), asOf === null ? "not counted yet" : now - asOf > LATE ? `counted ${duration(now - asOf)} ago` : "");
+}
+
+// Return the parts of a cell that show a fraction as a bar and as a percentage.
+function bar(fraction, kind = "") {
+  return [["", `bar ${kind}`, fraction], [`${Math.round(100 * fraction)}%`, kind]];
+}
+
+// A quota that evicts is meant to be full, so only the others are highlighted.
+function quotaCell({used_bytes: used, max_bytes: most, evict, evicted}) {
+  const parts = [...bar(used / most, !evict && used / most > NEARLY_FULL ? "late" : ""), [`of ${bytes(most)}`, ""]];
+  return {parts: evict ? [...parts, [`${count(evicted)} evicted`, "tag"]] : parts};
+}
+
+function clients({clients: shown, client_count: total}) {
+  const rows = shown.map(({name, release, token, old_secret: isOld, reads, writes}) => {
+    const access = token !== null ? `token ${token}` : isOld ? ["old secret", "late"] : "full";
+    return [name, release, access, count(reads), count(writes)];
+  });
+  fillTable(byId("clients"), rows);
+  show(byId("clients-card"), rows.length > 0);
+  setText(byId("clients-count"), `${total > rows.length ? `${rows.length} of ${count(total)} ` : ""}on this node`);
 }
 
 function elections(seen) {
