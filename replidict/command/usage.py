@@ -15,7 +15,7 @@ from replidict.client import Client, UnreachableError
 from replidict.command.literals import hint_at_prefix, shown, utf8
 from replidict.command.lock import connect_without_copy
 from replidict.command.options import Protection, as_json_option, node_options, nodes_of, reaching
-from replidict.command.output import Failure, counted, print_json, print_table, size
+from replidict.command.output import Failure, counted, print_json, print_table, shortened, size
 from replidict.errors import AccessDenied, ReplidictError, printable
 from replidict.protocol import client_messages as msg
 from replidict.status import ProgramInfo, Quota, busiest_first
@@ -49,7 +49,7 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     total = sum(each.used_bytes for each in found)
     rows = [
         (
-            shown(each.prefix, not each.prefix),
+            shortened(shown(each.prefix, not each.prefix), 80),
             each.keys,
             size(each.used_bytes),
             f"{each.used_bytes / total:.0%}",

@@ -3,15 +3,15 @@
 Rules:
 
 1. Every key may be a group of its own. Growing, sorting, encoding or freeing a million groups in one call would hold
-   the GIL, and so the node, for too long. So the groups are spread over many small tables, and sent in pieces.
+   the GIL, and so the node, for too long, and a full node has no memory for them. So the groups are kept encoded, and
+   spread by hash over many buckets. Each bucket is added up and sorted by itself, and then all are merged.
 2. Keys and values are from one moment. Whether a key has a ttl or is a job is looked up when the key is counted.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import TypeVar
 
@@ -19,6 +19,7 @@ import msgspec
 
 from replidict.copy.effects import Answer, Row
 from replidict.copy.queries import SumUsage, pack_text, unpack_text
+from replidict.machine.outcomes import Item
 from replidict.machine.queues import JOB_BYTES
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import yield_gil
@@ -28,7 +29,7 @@ Element = TypeVar("Element")
 PIECE = 250
 """How many keys or groups are handled before other threads get the GIL, which a write needs many times."""
 
-KEYS_PER_TABLE, GROUPS_PER_BLOCK = 1000, 16
+KEYS_PER_BUCKET, GROUPS_PER_BLOCK = 1000, 16
 
 
 class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
@@ -40,14 +41,20 @@ class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
 
 
 _decode_groups = msgspec.msgpack.Decoder(list[_Group]).decode
+_encode_lines, _decode_lines = msgspec.json.Encoder().encode_lines, msgspec.json.Decoder(_Group).decode_lines
 
 
 def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
     """Answer the query. With `only`, count just the keys with these prefixes, which must be under the query's."""
-    tables = _count(machine, unpack_text(query.prefix), only)
+    items = machine.copy()
+    buckets = [bytearray() for _ in range(len(items) // KEYS_PER_BUCKET + 1)]
+    for group in _count(machine, items, unpack_text(query.prefix), only):
+        buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
+    del items  # until now, each write has had to keep the old value
     runs = []
-    while tables:
-        runs.append(_packed(sorted(tables.pop().values())[: query.limit]))
+    for bucket in filter(None, buckets):
+        runs.append(_packed(sorted(_add_up(_decode_lines(bucket)))[: query.limit]))
+        bucket.clear()
         yield_gil()
     groups = islice(heapq.merge(*runs), query.limit)
     return Answer(rows=[Row(b"", msgspec.msgpack.encode(piece), 0, 0) for piece in _in_pieces(groups)])
@@ -61,24 +68,22 @@ def groups_in(answer: Answer) -> Iterator[tuple[str, int, int]]:
         yield_gil()
 
 
-def _count(machine: StateMachine, under: str, only: tuple[str, ...] | None) -> list[dict[bytes, _Group]]:
-    items = machine.copy()
+def _count(
+    machine: StateMachine, items: Mapping[Hashable, Item], under: str, only: tuple[str, ...] | None
+) -> Iterator[_Group]:
+    """Yield subtotals. If there are many prefixes, each may have several."""
     weigh_key, expiry_bytes = machine.weights
     expiring, jobs = machine.coordination.leases.expiring, machine.coordination.queues.jobs
     wanted = under if only is None else only
-    tables = defaultdict[int, dict[bytes, _Group]](dict)
-    table_count = len(items) // KEYS_PER_TABLE + 1
-    previous = None
+    recent: dict[str, _Group] = {}
     for piece in _in_pieces(iter(items.items())):
         for key, item in piece:
             text = key if type(key) is str else ""
             if not text.startswith(wanted):
                 continue
             prefix = text[: text.find("/", len(under)) + 1] or under
-            if prefix != previous:
-                previous = prefix
-                packed = pack_text(prefix)
-                group = tables[hash(packed) % table_count].setdefault(packed, _Group(0, packed, 0))
+            if (group := recent.get(prefix)) is None:
+                group = recent[prefix] = _Group(0, pack_text(prefix), 0)
             size = weigh_key(item.stored_key) + len(item.value)
             if item.position in expiring:
                 size += expiry_bytes
@@ -86,7 +91,19 @@ def _count(machine: StateMachine, under: str, only: tuple[str, ...] | None) -> l
                 size += JOB_BYTES + job.text_bytes
             group.keys += 1
             group.negated_bytes -= size
-    return [*tables.values()]
+        if len(recent) >= KEYS_PER_BUCKET:
+            yield from recent.values()
+            recent.clear()
+    yield from recent.values()
+
+
+def _add_up(subtotals: list[_Group]) -> Iterable[_Group]:
+    totals: dict[bytes, _Group] = {}
+    for group in subtotals:
+        if (total := totals.setdefault(group.prefix, group)) is not group:
+            total.keys += group.keys
+            total.negated_bytes += group.negated_bytes
+    return totals.values()
 
 
 def _in_pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
@@ -96,8 +113,7 @@ def _in_pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
 
 
 def _packed(groups: list[_Group]) -> Iterator[_Group]:
-    """Return an iterator that keeps the groups encoded until they are due, so that the garbage collector has little to
-    search."""
+    """Return an iterator that keeps the groups encoded until they are due."""
     starts = range(0, len(groups), GROUPS_PER_BLOCK)
     blocks = [msgspec.msgpack.encode(groups[start : start + GROUPS_PER_BLOCK]) for start in starts]
     return chain.from_iterable(map(_decode_groups, blocks))

@@ -35,7 +35,7 @@ def test_keys_are_grouped_by_their_next_slash(any_dict):
 
 
 def test_many_groups_arrive_whole_and_in_order(tmp_path):
-    """A worker thread of the node counts them, and they take several tables and pieces."""
+    """A worker thread of the node counts them, and they take several buckets and pieces."""
     sizes = {f"{number}/": number % 97 for number in range(10_000, 15_000)}
     with cluster(tmp_path, 1) as [node]:
         node.update({prefix + name: bytes(size) for name in "ab" for prefix, size in sizes.items()})
