@@ -150,6 +150,7 @@ class Jobs:
     def begin_new_keys(self) -> None:
         """Add and delete a key in another thread, until `end_new_keys`. Unlike overwriting, that disturbs a scan."""
         store: Any = self._store
+        self._usage = None
         self._is_writing = True
 
         def write() -> dict[str, float]:

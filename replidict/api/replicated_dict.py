@@ -2265,8 +2265,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         The keys without a further `/` are one group, which is named by `prefix` itself. Keys that are not str belong to
         the group `""`. With a token, only the keys that it may read are counted.
 
-        This goes through all keys of the dict, which takes a few seconds per million. Writes continue meanwhile. With
-        `copy=`, the node counts, and sends no values.
+        This goes through all keys of the dict, which takes a few seconds per million, and about five times as long if
+        each key is a group of its own. Writes continue meanwhile. With `copy=`, the node counts, and sends no values.
 
         Args:
             prefix: What the keys begin with. By default, all keys are counted.

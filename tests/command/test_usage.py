@@ -2,15 +2,19 @@
 
 import json
 import os
+import re
 import socket
 import sys
 from contextlib import ExitStack
 
-from replidict import ReplicatedDict
+import pytest
+
+from replidict import DictFull, Options, ReplicatedDict
 from replidict.remote import link
 from replidict.version import __version__
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import out, run
+from tests.support.serving import ROOT
 
 NEW, OLD = "the new secret, which is long enough", "the old secret, which is long enough"
 
@@ -69,3 +73,21 @@ def test_clients_lists_attached_programs(tmp_path, monkeypatch):
         d["key"] = 1
         [found] = json.loads(out(d, "clients", "--json"))["clients"]
     assert (found["name"], found["writes"]) == (f"{socket.gethostname()}:{os.getpid()} manage.py", 1)
+
+
+def test_the_runbooks_three_commands_contain_a_program(tmp_path):
+    """They work on a dict that is full. Afterwards, both the cache and other prefixes can be written."""
+    section = (ROOT / "docs/operations/runbook.md").read_text().partition("## The dict is full")[2].partition("##")[0]
+    commands = re.findall(r"^\$ replidict (.*)", section.replace("200MiB", "200KiB"), re.MULTILINE)
+    with (
+        cluster(tmp_path, 1, options=Options(max_dict_bytes=2**20)) as [node],
+        ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d,
+    ):
+        wait_until(lambda: node.status().max_dict_bytes, "the dict has its limit")
+        with pytest.raises(DictFull):
+            for number in range(30):
+                d[f"cache/{number}"] = bytes(50_000)
+        prefix, program, _ = (out(node, *command.split()).splitlines()[1] for command in commands)
+        assert prefix.startswith("cache/ ") and program.startswith(link.program_name())
+        d.update(dict.fromkeys(["cache/new", "sessions/new"], bytes(50_000)))
+        assert "200.0 KiB, evicts" in out(node, "usage")
