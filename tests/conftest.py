@@ -33,7 +33,7 @@ LONG_FILES = [
     "docs/test_console_examples.py", "simulator/test_mutants.py", "compat/test_upgrade.py", "docs/test_deploy.py",
     "storage/test_interrupted_writes.py", "api/test_typing.py", "simulator/test_discovery.py", "sharing/test_frozen.py",
     "docs/", "chaos/", "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py",
-    "contrib/test_patroni_failover.py",
+    "contrib/celery/", "contrib/test_patroni_failover.py",
 ]  # fmt: skip
 """Files and folders below `tests/` that take much longer than their number of tests suggests."""
 

@@ -88,7 +88,8 @@ COMPUTES = {
 
 EXTRAS = {
     "django": {"django", "asgiref"}, "apscheduler": {"apscheduler"}, "cachelib": {"cachelib"}, "limits": {"limits"},
-    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery"}, "patroni": {"patroni"},
+    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery", "kombu"},
+    "patroni": {"patroni"},
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 
@@ -175,8 +176,8 @@ def folder_of(module: str) -> str:
 
 
 def adapter_of(module: str) -> str:
-    """Return the main module of an adapter. Only the adapter for Patroni has several modules."""
-    return "contrib.patroni" if module.startswith("contrib.patroni_") else module
+    """Return the main module of an adapter. Only those for Patroni and Celery have several modules."""
+    return "contrib.patroni" if module.startswith("contrib.patroni_") else ".".join(module.split(".")[:2])
 
 
 def layer_of(module: str) -> int:

@@ -82,7 +82,7 @@ def run(*command: str | Path) -> None:
 
 
 def sources() -> dict[str, bytes]:
-    command = ["git", "ls-files", "-z", "replidict", "_replidict_pytest.py"]
+    command = ["git", "ls-files", "-z", "replidict", "_replidict_*.py"]
     listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     return {name: (ROOT / name).read_bytes() for name in listed.stdout.split("\0") if name}
 

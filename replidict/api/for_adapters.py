@@ -1,22 +1,26 @@
 """What `replidict.contrib` needs from a dict beyond its public methods: reads of several keys with their ttls, which
-take one request if the keys are not copied, and writes whose ttl also ends by the wall clock."""
+take one request if the keys are not copied, writes whose ttl also ends by the wall clock, transactions that read
+nothing, and watches that never block."""
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias
 
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.views import seconds_until
+from replidict.api.watch import ANY, ChangeReader, Event
 from replidict.copy.calls import Prepared
-from replidict.copy.leases import milliseconds
+from replidict.copy.leases import do_nothing, milliseconds
+from replidict.copy.proposals import Write
 from replidict.copy.queries import Find, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import ClosedError, EncodingError
+from replidict.errors import ClosedError, EncodingError, HistoryLost
 from replidict.errors import printable as printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
@@ -28,9 +32,15 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.operations.arguments import seconds_of as seconds_of
 from replidict.operations.operations import Modifiers
+from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
+from replidict.operations.prefetch import Prefetched as Prefetched
+from replidict.operations.prefetch import Prefetcher as Prefetcher
 from replidict.options import parse_size as parse_size
 from replidict.status import Quota
 from replidict.version import OLDEST
+
+ANNOUNCED_MAX = 1000
+"""While this many writes are queued, `announce` drops the values for which nobody waits."""
 
 REQUEST_BYTES = 512 * 1024
 """A lookup is split into several requests if its keys are larger than this."""
@@ -278,3 +288,93 @@ def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[
     view: ReplicatedDict[str, Any] = ReplicatedDict.__new__(ReplicatedDict)
     view._use(core)
     return view
+
+
+def prefetcher_of(
+    d: ReplicatedDict[str, Any], ttl: float, room: Callable[[], int], wake: Callable[[], object]
+) -> Prefetcher:
+    """Return a new `Prefetcher` for the queues of a whole dict."""
+    return Prefetcher(d._core.copy, d._core.codec, d._core.timeout, ttl, room, wake)
+
+
+def has_token(d: ReplicatedDict[str, Any]) -> bool:
+    """Whether the dict is connected with an access token."""
+    return d._core.copy.proposals.has_token
+
+
+@dataclass(slots=True)
+class BlindWrite:
+    """A transaction that reads nothing, so it takes one round trip, and its increments never conflict. The dict must
+    have the built-in codec."""
+
+    expected: dict[str, int | None] = field(default_factory=dict)
+    """The revision that each key must have, or None if it must be absent."""
+    values: dict[str, tuple[Any, float | None]] = field(default_factory=dict)
+    """The values to store, each with its ttl."""
+    increments: dict[str, int] = field(default_factory=dict)
+
+    def __or__(self, other: BlindWrite) -> BlindWrite:
+        return BlindWrite(
+            self.expected | other.expected, self.values | other.values, self.increments | other.increments
+        )
+
+    def commit(self, d: ReplicatedDict[str, Any]) -> int | None:
+        """Return the new revision, or None if a key is not as expected."""
+        core = d._core
+        key_of, encode = core.keyspace.encode, core.codec.encode
+        writes: list[cmd.Write] = [
+            cmd.Increment(key_of(key), encode(by), encode(0)) for key, by in self.increments.items()
+        ]
+        for key, (value, ttl) in self.values.items():
+            put = cmd.Put(key_of(key), encode(value, key))
+            writes.append(put if ttl is None else cmd.Expiring(put, milliseconds(ttl), None))
+        checks = [(key_of(key), revision) for key, revision in self.expected.items()]
+        result = core.run(Waiter.write, _prepared(cmd.Transact(checks, writes)), core.timeout)
+        if isinstance(result, bytes):
+            raise TypeError(f"{core.keyspace.decode(result)!r} should be a counter, but has another value: delete it")
+        return result if isinstance(result, int) else None
+
+
+def _prepared(operation: cmd.Transact) -> Prepared:
+    return Prepared(operation, sum(len(each) + 16 for each in (*operation.named_keys(), *operation.stored_values())))
+
+
+def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> None:
+    """Show a value to the watches of a key, and keep nothing: the key is stored and removed in one revision. Without
+    `wait`, the call never blocks, and the value is dropped if the cluster can't take it."""
+    core = d._core
+    encoded = core.keyspace.encode(key)
+    prepared = _prepared(cmd.Transact([], [cmd.Put(encoded, core.codec.encode(value, key)), cmd.Delete(encoded)]))
+    if wait:
+        core.run(Waiter.write, prepared, core.timeout)
+    elif core.copy.proposals.queued < ANNOUNCED_MAX:
+        core.copy.proposals.submit(Write(prepared.operation, prepared.size, do_nothing))
+
+
+class NewValues:
+    """A watch that never blocks, so that one thread can wait for many. It has the values that are stored under a key
+    or a prefix after `d.revision`. Any thread may call `wake`, which must not block."""
+
+    def __init__(
+        self, d: ReplicatedDict[str, Any], key: str, wake: Callable[[], object], is_prefix: bool = False
+    ) -> None:
+        d._core.await_loaded()
+        self._reader = ChangeReader(
+            d._core, ANY if is_prefix else key, key if is_prefix else None, None, False, False, wake
+        )
+        self._events: deque[Event[str, Any]] = deque()
+
+    def take(self) -> Event[str, Any] | None:
+        """Return the next event, or None if there is none yet. After `HistoryLost`, the watch continues with the oldest
+        change that it still has."""
+        try:
+            while not self._events and (change := self._reader.take()) is not None:
+                self._events += [event for event in change.events if event.kind == "set"]
+        except HistoryLost:
+            self._reader.cursor.restart(self._reader.cursor.history.oldest)
+            raise
+        return self._events.popleft() if self._events else None
+
+    def close(self) -> None:
+        """End the watch."""
+        self._reader.close()

@@ -94,6 +94,9 @@ _replaced: dict[threading.Timer, ReplicatedDict[str, Any]] = {}  # until each ti
 _opening = threading.RLock()
 _connected: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
 
+in_use: weakref.WeakKeyDictionary[object, ReplicatedDict[str, Any]] = weakref.WeakKeyDictionary()
+"""The dict of each object that holds jobs or leases. Such a dict stays open even if it is replaced."""
+
 
 def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> ReplicatedDict[str, Any]:
     """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`.
@@ -252,7 +255,10 @@ def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
 
 def _close_replaced(timer: threading.Timer) -> None:
     if (d := _replaced.get(timer)) is not None:
-        d.close()
+        if any(d is in_use.get(user) for reference in in_use.keyrefs() if (user := reference()) is not None):
+            _close_later(d, timer.interval)
+        else:
+            d.close()
         _replaced.pop(timer, None)
 
 
@@ -329,6 +335,7 @@ def _after_fork() -> None:
 def close_all() -> None:
     """Close the dicts that adapters have opened in this process. An adapter that is used afterwards opens its dict
     again. This function is also called at exit."""
+    in_use.clear()
     _needed.clear()
     _replacements.clear()
     for timer in list(_replaced):

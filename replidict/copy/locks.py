@@ -279,9 +279,9 @@ class LockRequests:
             _run_lost_callbacks(request)
         return True
 
-    def release(self, request: LockRequest, done: Callable[[], object]) -> Write | None:
+    def release(self, request: LockRequest, done: Callable[[], object], later: bool = False) -> Write | None:
         """Release a lock. `done` is called when the release is applied. Returns None if the lock was already lost or
-        released."""
+        released. For `later`, see `Proposals.submit`."""
         if request.number not in self._requests:
             return None
         request.over = True
@@ -294,7 +294,7 @@ class LockRequests:
 
         write = Write(request.ending(), 64, answered)
         request.releases.append(write)
-        self._proposals.submit(write)
+        self._proposals.submit(write, later=later)
         self.forget(request)
         return write
 

@@ -24,7 +24,7 @@ from tests.support.serving import ROOT
 from tests.support.tar_files import extract
 
 FOLDER = ROOT / ".venv" / "foreign-suites"
-PACKAGES = ["django", "apscheduler", "cachelib", "limits"]
+PACKAGES = ["django", "apscheduler", "cachelib", "limits", "celery", "kombu"]
 
 
 def _place(package: str) -> Path:
@@ -45,11 +45,12 @@ def fetch(package: str) -> None:
             extract(archive, fresh)
         (root,) = fresh.iterdir()
         _place(package).mkdir(parents=True)
-        (root / "tests").rename(_place(package) / "tests")
+        name = "t" if (root / "t").exists() else "tests"
+        shutil.move(root / name, _place(package) / name)
 
 
 def folder_with_tests_of(package: str) -> Path:
-    """Return the folder that has a package's tests in `tests`. If they were not downloaded, skip the calling test."""
+    """Return the folder that has a package's tests in `tests` or `t`. If they are missing, skip the calling test."""
     if not _place(package).exists():
         pytest.skip(f"the source package of {package} is not here: make foreign-suites")
     return _place(package)

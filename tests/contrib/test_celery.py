@@ -16,8 +16,8 @@ from celery.schedules import crontab, schedule
 from kombu.transport import memory
 
 from replidict import ClosedError, NotCommitted, OutcomeUnknown
-from replidict.contrib import celery as adapter
 from replidict.contrib.celery import Scheduler
+from replidict.contrib.celery import beat as adapter
 from replidict.contrib.opened import close_all, completed, opened
 from replidict.testing import fail_next
 from tests.support.clusters import QUICK, free_addresses, wait_until

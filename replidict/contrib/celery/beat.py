@@ -19,7 +19,6 @@ Rules:
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import signal
@@ -40,13 +39,10 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.contrib.celery.site import PREFIX, logger
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
 from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
-
-__all__ = ["Scheduler"]
-
-logger = logging.getLogger(__name__)
 
 LIFETIME, RENEWAL, POLL = 0.5, 0.15, 0.05
 """As fractions of `ttl`: how long the sender's key lasts, how often it is renewed, and how often a standby checks it.
@@ -85,6 +81,9 @@ class Scheduler(beat.Scheduler):
     - `ttl`: Another beat takes over within this many seconds after the sender has failed. The default is 10.
     - `prefix`: The prefix of the scheduler's keys. Beats with the same prefix elect one sender. The default is
       `celery/NAME/`, with the name of the Celery app.
+
+    Without `beat_replidict`, the scheduler uses the `replidict:` URL of the broker, or else of the result backend. Its
+    keys are then under `NAME/` within that URL's prefix.
 
     Raises:
         celery.exceptions.ImproperlyConfigured: `beat_replidict` is missing or invalid, or it has an `address` but does
@@ -317,6 +316,8 @@ class Scheduler(beat.Scheduler):
 def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     """Return the arguments that open the dict, the prefix and the ttl."""
     setting = app.conf.get("beat_replidict")
+    if setting is None:
+        setting = _setting_from_urls(app)
     if is_url(setting):
         setting = {"path": setting}
     if not isinstance(setting, Mapping) or not (setting.get("path") or setting.get("connect")):
@@ -328,7 +329,7 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     with _blaming_the_setting():
         arguments = {name: argument_of(name, value) for name, value in setting.items()}
         arguments = with_files(settings_of(arguments.get("path"), arguments))
-    prefix, ttl = arguments.pop("prefix", f"celery/{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
+    prefix, ttl = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
@@ -341,6 +342,18 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
             'its own, and would send every task. To found a cluster that others join, give "peers": []'
         )
     return arguments, prefix, ttl
+
+
+def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
+    """Return the default of `beat_replidict`: the dict of the broker, or else that of the result backend."""
+    url = next(filter(is_url, (app.conf.broker_write_url, app.conf.result_backend)), None)
+    if url is None:
+        return None
+    with _blaming_the_setting():
+        setting = settings_of(url, {})
+    setting.pop("max_bytes", None)
+    name = "beat/results" if app.main == "results" else app.main or "default"  # results may be evicted
+    return setting | {"prefix": f"{setting.get('prefix', PREFIX)}{name}/"}
 
 
 @contextmanager

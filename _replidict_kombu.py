@@ -1,0 +1,11 @@
+"""Tells kombu about `replidict://`.
+
+kombu has no entry point for transports, so this is registered as a serializer that has no encoder and no decoder.
+Every Celery program imports this module, which is why it is outside the package.
+"""
+
+from kombu.transport import TRANSPORT_ALIASES
+
+TRANSPORT_ALIASES.setdefault("replidict", "replidict.contrib.celery.transport:ReplidictTransport")
+
+NO_SERIALIZER = (None, None, "application/x-replidict")

@@ -1,0 +1,211 @@
+"""Runs Celery on three encrypted nodes, and on one Redis with and without `appendfsync always`.
+
+    python -m benchmarks.celery_tasks [--systems replidict redis-synced redis] [--concurrency 4] [--chords]
+
+One prefork worker with Celery's default settings runs tasks that do almost nothing. It needs `redis-server` on the
+PATH, and takes under three minutes. `--chords` measures chords of 1,000 and 10,000 parts instead.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import secrets
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from time import monotonic, sleep
+from typing import Any
+
+from celery import Celery, chord
+
+from benchmarks.processes import ROOT, Failed, Program, cpu_seconds, wait_until
+from benchmarks.systems import cluster
+from replidict import ReplicatedDict
+from replidict.contrib.opened import close_all
+from replidict.testing.cluster import free_addresses
+
+SYSTEMS = ["replidict", "redis-synced", "redis"]
+
+ROUND_TRIPS = 200
+
+REDELIVERY_MAX = 20.0
+"""How many seconds to wait for the task of a killed worker. Redis's visibility timeout is an hour."""
+
+
+def mark(path: str, seconds: float = 0.0) -> None:
+    """The task. The size of the file counts its runs."""
+    with open(path, "ab", buffering=0) as file:
+        file.write(b".")
+    if seconds:
+        sleep(seconds)
+
+
+def app_for(url: str) -> Any:
+    app: Any = Celery("benchmark", broker=url, backend=url)
+    app.task(mark, name="with results", shared=False)
+    app.task(mark, name="without results", shared=False, ignore_result=True)
+    app.task(mark, name="late", shared=False, acks_late=True)
+    return app
+
+
+@dataclass
+class Broker:
+    url: str
+    cpu_seconds: Callable[[], float]
+    log_entries: Callable[[], int] | None = None
+
+
+@contextmanager
+def broker_of(system: str, root: Path) -> Iterator[Broker]:
+    if system == "replidict":
+        secret = secrets.token_hex(32)
+        with cluster(root, system, secret=secret) as nodes:
+            leader = nodes.leader().client.call("status")["leader"]
+            with ReplicatedDict[str, Any].connect(leader, secret=secret, copy=False) as d:
+                url = f"replidict://?connect={','.join(each.address for each in d.members())}&secret={secret}"
+
+                def entries() -> int:
+                    d.barrier()
+                    return d.status().applied_index
+
+                yield Broker(url, nodes.cpu_seconds, entries)
+                close_all()
+        return
+    port = free_addresses(1)[0].rpartition(":")[2]
+    synced = ["--appendonly", "yes", "--appendfsync", "always"] if system == "redis-synced" else []
+    server = Program(["redis-server", "--bind", "127.0.0.1", "--port", port, *synced], root / "redis.log", root)
+    try:
+        wait_until(lambda: "Ready to accept" in (root / "redis.log").read_text(), "Redis is ready")
+        yield Broker(f"redis://127.0.0.1:{port}", lambda: cpu_seconds(server.pid))
+    finally:
+        server.kill()
+
+
+class Run:
+    """The measurements of one system."""
+
+    def __init__(self, broker: Broker, root: Path, concurrency: int) -> None:
+        self.broker, self.root, self.concurrency = broker, root, concurrency
+        self.app, self.marks = app_for(broker.url), root / "marks"
+        self.figures: dict[str, str] = {}
+
+    @contextmanager
+    def worker(self) -> Iterator[Program]:
+        arguments = ["--worker", self.broker.url, "--concurrency", str(self.concurrency)]
+        worker = Program([sys.executable, "-m", "benchmarks.celery_tasks", *arguments], self.root / "worker.log", ROOT)
+        try:
+            wait_until(lambda: bool(self.app.control.ping([f"worker@{worker.pid}"])), "the worker answers", 120)
+            yield worker
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+            worker.kill()
+
+    @contextmanager
+    def costs(self, what: str, tasks: int, worker: Program) -> Iterator[None]:
+        """Record the CPU time of the broker and the worker, and the log entries, for each task."""
+        pids = [worker.pid, *map(int, Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split())]
+        meters: dict[str, Callable[[], float]] = {
+            "broker's CPU ms": lambda: 1000 * self.broker.cpu_seconds(),
+            "worker's CPU ms": lambda: 1000 * sum(map(cpu_seconds, pids)),
+        }
+        if self.broker.log_entries is not None:
+            meters["log entries"] = self.broker.log_entries
+        before = {name: meter() for name, meter in meters.items()}
+        yield
+        for name, meter in meters.items():
+            self.figures[f"{what}: {name} per task"] = f"{(meter() - before[name]) / tasks:.2f}"
+
+    def time_of_mark(self, number: int, timeout: float = 300) -> float:
+        wait_until(lambda: self.marks.stat().st_size >= number, f"{number} tasks have run", timeout)
+        return monotonic()
+
+    def backlog(self, task: str, count: int, worker: Program) -> None:
+        self.marks.write_bytes(b"")
+        began, queue = monotonic(), task.replace(" ", "-")
+        for _ in range(count):
+            self.app.tasks[task].apply_async([str(self.marks)], queue=queue)
+        self.figures[f"Sending from one thread, {task}: tasks/s"] = f"{count / (monotonic() - began):,.0f}"
+        with self.costs(f"Backlog {task}", count, worker):
+            self.app.control.add_consumer(queue)
+            began = self.time_of_mark(1)
+            self.figures[f"Backlog {task}: tasks/s"] = f"{count / (self.time_of_mark(count) - began):,.0f}"
+
+    def round_trips(self, worker: Program) -> None:
+        times = []
+        with self.costs("`delay().get()`", ROUND_TRIPS, worker):
+            for _ in range(ROUND_TRIPS):
+                began = monotonic()
+                self.app.tasks["with results"].delay(str(self.marks)).get(60)
+                times.append(monotonic() - began)
+            self.figures["`delay().get()`: median ms"] = f"{1000 * median(times):.1f}"
+
+    def kill(self, worker: Program) -> None:
+        self.marks.write_bytes(b"")
+        self.app.tasks["late"].delay(str(self.marks), 300)
+        self.time_of_mark(1)
+        with self.worker():
+            os.killpg(worker.pid, signal.SIGKILL)
+            began = monotonic()
+            try:
+                figure = f"{self.time_of_mark(2, REDELIVERY_MAX) - began:.1f}"
+            except Failed:
+                figure = f"over {REDELIVERY_MAX:g}"
+        self.figures["Until a killed worker's task runs again: s"] = figure
+
+    def chord(self, parts: int, worker: Program) -> None:
+        task, began = self.app.tasks["with results"], monotonic()
+        with self.costs(f"Chord of {parts:,}", parts, worker):
+            chord([task.si(str(self.marks)) for _ in range(parts)])(task.si(str(self.marks))).get(900)
+            self.figures[f"Chord of {parts:,}: s"] = f"{monotonic() - began:.1f}"
+
+
+def measure(system: str, arguments: argparse.Namespace) -> dict[str, str]:
+    with (
+        TemporaryDirectory(dir=arguments.directory) as name,
+        broker_of(system, root := Path(name).absolute()) as broker,
+    ):
+        run = Run(broker, root, arguments.concurrency)
+        with run.app, run.worker() as worker:
+            run.round_trips(worker)
+            if arguments.chords:
+                run.chord(1000, worker)
+                run.chord(10_000, worker)
+            else:
+                run.backlog("without results", arguments.tasks, worker)
+                run.backlog("with results", arguments.tasks, worker)
+                run.kill(worker)
+        gc.collect()  # a result of Redis needs its server when it is deleted
+        return run.figures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    parser.add_argument("--concurrency", type=int, default=4, help="the worker's processes")
+    parser.add_argument("--tasks", type=int, default=3000, help="the length of a backlog")
+    parser.add_argument("--chords", action="store_true", help="measure large chords")
+    parser.add_argument("--directory", default=ROOT, help="where the data goes; it should be on a real disk")
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.worker:
+        app_for(arguments.worker).worker_main(["worker", f"-c{arguments.concurrency}", f"-nworker@{os.getpid()}"])
+        return
+    if arguments.systems != ["replidict"] and not shutil.which("redis-server"):
+        parser.error("redis-server is not on the PATH: install it, or pass --systems replidict")
+    columns = [measure(system, arguments) for system in arguments.systems]
+    print("| |", " | ".join(arguments.systems), "|\n|---|" + "--:|" * len(columns))
+    for row in max(columns, key=len):
+        print(f"| {row} |", " | ".join(column.get(row, "") for column in columns), "|")
+
+
+if __name__ == "__main__":
+    main()

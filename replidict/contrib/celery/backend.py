@@ -1,0 +1,304 @@
+"""`ReplidictBackend`: Celery's result backend for `replidict://`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from math import inf
+from typing import Any, TypeAlias
+
+from celery import current_app, signals, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult, ResultSet
+from kombu.utils.encoding import bytes_to_str
+from typing_extensions import override
+
+from replidict import DictFull, ReplidictError
+from replidict.api.for_adapters import BlindWrite
+from replidict.contrib.celery.chords import Chord
+from replidict.contrib.celery.result_quota import quota_of
+from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
+from replidict.contrib.celery.waiting import StateWait
+
+Meta: TypeAlias = dict[str, Any]
+"""The state of a task, with its result."""
+
+CHORD_LIFETIME = 24 * 3600.0
+"""An unfinished chord waits at least this many seconds for its next part, unless `result_chord_expires` is set."""
+
+STRAY_LIFETIME = 300.0
+"""Celery also sets a size for a group within a header, whose tasks count for the outer chord. It expires sooner."""
+
+COMBINED_MAX = 64 * 1024
+"""A part of a chord up to this size is written together with its task's result. Two large values exceed a command."""
+
+
+class ReplidictBackend(KeyValueStoreBackend):
+    """Stores results, groups and chords in the dict."""
+
+    key_t = staticmethod(bytes_to_str)
+    supports_autoexpire = supports_native_join = supports_result_compression = supports_failure_expires = True
+    is_async = True  # lets a group call its `then` callbacks
+
+    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+        super().__init__(app, url=url, **kwargs)
+        self._site = site_of(url, app.conf.result_backend_transport_options)
+        self.task_keyprefix = self._site.folder("results")
+        self.group_keyprefix = self._site.folder("groups")
+        self._failure_expires = app.conf.get("result_failure_expires")
+        self._unsized: dict[str, bool] = {}  # the chords whose headers are being sent
+        self._unfinished: dict[str, int] = {}  # the key and revision of the last write, unless it was a success
+
+    @override
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    @override
+    def as_uri(self, include_password: bool = False) -> str:
+        return str(self.url) if include_password else masked(self.url)
+
+    @override
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, ClusterUnavailable)
+
+    def ensure_quota(self) -> None:
+        """Set the quota of the results, or warn that it is missing. If this fails, the first result does it."""
+        with suppress(ReplidictError):
+            quota_of(self._site).ensure()
+
+    # -- keys ---------------------------------------------------------------------------------------------------------
+
+    @override
+    def get(self, key: str) -> Any:
+        return self._site.call(lambda d: d.get(key, linearizable=True))
+
+    @override
+    def mget(self, keys: Iterable[str]) -> dict[str, Any]:
+        return self._site.call(lambda d: d.get_many(keys, linearizable=True))
+
+    @override
+    def set(self, key: str, value: Any) -> None:
+        self._site.call(lambda d: d.set(key, value, ttl=_ttl_of(self.expires)))
+
+    @override
+    def delete(self, key: str) -> None:
+        self._site.call(lambda d: d.delete(key))
+
+    @override
+    def expire(self, key: str, value: float | None) -> None:
+        self._site.call(lambda d: d.expire(key, _ttl_of(value)))
+
+    # -- storing results ----------------------------------------------------------------------------------------------
+
+    @override
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: Any = None,
+        request: Any = None,
+        part: BlindWrite | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Store a state, and with it the `part` of a chord. If a final state doesn't fit, the task fails with that
+        error, so that nobody waits for it."""
+        try:
+            self._store(task_id, self._get_result_meta(result, state, traceback, request), part)
+        except (MessageTooLarge, DictFull) as error:
+            if state not in states.EXCEPTION_STATES:
+                raise  # Celery stores this error
+            meta = self._get_result_meta(self.prepare_exception(error), state, None, None)
+            self._store(task_id, meta | {"children": []}, None)
+        return result
+
+    def _store(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
+        """Store a state unless the task has succeeded. The key is read only if somebody else has written it."""
+        key, state = self.get_key_for_task(task_id), meta["status"]
+        value = self.encode(meta | {"task_id": bytes_to_str(task_id)})
+        has_own_ttl = state == states.FAILURE and self._failure_expires is not None
+        ttl = _ttl_of(self.prepare_expires(self._failure_expires) if has_own_ttl else self.expires)
+
+        def store(d: Dict) -> None:
+            quota_of(self._site).before_write(d, len(value), self.decode)
+            write = BlindWrite({key: self._unfinished.get(key)}, {key: (value, ttl)})
+            if part is not None and len(value) <= COMBINED_MAX and (write | part).commit(d):
+                return
+            while (revision := write.commit(d)) is None:
+                present, write.expected[key] = d.versioned(key) or (None, None)
+                if present is not None and self.decode(present)["status"] == states.SUCCESS:
+                    break
+            self._unfinished = {} if revision is None or state == states.SUCCESS else {key: revision}
+            if part is not None:
+                part.commit(d)
+
+        self._site.call(store, patient=True if state in states.READY_STATES else None)
+
+    # -- waiting for results ------------------------------------------------------------------------------------------
+
+    @override
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Collection[str] = states.READY_STATES,
+    ) -> Iterator[tuple[str, Meta]]:
+        if max_iterations:  # the caller asks for a number of reads
+            yield from super().get_many(
+                task_ids, timeout, interval, no_ack, on_message, on_interval, max_iterations, READY_STATES
+            )
+            return
+        pending = {self.get_key_for_task(each): each for each in task_ids}
+        with closing(StateWait(self._site, pending, timeout, interval or 0.5, on_interval).states()) as values:
+            for key, value in values:
+                meta = self.decode_result(value)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    yield pending.pop(key), meta
+
+    @override
+    def wait_for(self, task_id: str, *args: Any, **kwargs: Any) -> Meta:
+        self._ensure_not_eager()
+        return dict(self.get_many([task_id], *args, **kwargs))[task_id]
+
+    @override
+    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **kwargs: Any) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, **kwargs))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    @override
+    def iter_native(self, result: Any, **kwargs: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the results of a group as they arrive. Nested groups come last, because Celery would wait for their
+        results without a timeout."""
+        self._ensure_not_eager()
+        own = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
+        pending = {each.id: each for each in _leaves(result) if not each._cache}
+        yield from ((task_id, each._cache) for task_id, each in own.items() if task_id not in pending)
+        for task_id, meta in self.get_many(pending, **kwargs):
+            pending[task_id]._maybe_set_cache(meta)
+            if task_id in own:
+                yield task_id, meta
+            elif meta["status"] in states.PROPAGATE_STATES:
+                break  # the other tasks may never run, so let Celery find this failure
+        yield from ((each.id, list(each.results)) for each in result.results if isinstance(each, ResultSet))
+        yield from self.get_many([task_id for task_id, each in own.items() if not each._cache], **kwargs)
+
+    # -- chords -------------------------------------------------------------------------------------------------------
+
+    def _chord(self, group_id: str) -> Chord:
+        if (lifetime := self.app.conf.get("result_chord_expires")) is not None:
+            return Chord(self._site, group_id, _ttl_of(self.prepare_expires(lifetime)))
+        return Chord(self._site, group_id, (ttl := _ttl_of(self.expires)) and max(ttl, CHORD_LIFETIME))
+
+    @override
+    def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
+        group_id, results = header_result_args[:2]
+        self._unsized[group_id] = True
+        is_lazy = type(results) not in (list, tuple)  # a generator must run only as its tasks are sent
+        if not is_lazy and any(isinstance(each, GroupResult) for each in results):
+            self._chord(group_id).set_shape(_shape_of(results))
+
+    @override
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        is_header = self._unsized.pop(group_id, False)
+        (self._chord(group_id) if is_header else Chord(self._site, group_id, STRAY_LIFETIME)).set_size(chord_size)
+
+    @override
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._chord(chord_id).expect_another()
+
+    @override
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
+    ) -> None:
+        if request and request.chord and request.group and store_result and not request.ignore_result:
+            self.store_result(task_id, result, state, request=request, part=self._part(request, state, result))
+            self._finish_chord(request)
+        else:
+            super().mark_as_done(task_id, result, request, store_result, state)
+
+    @override
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
+        if not (request.id and request.group):
+            return
+        try:
+            self._site.call(self._part(request, state, result).commit, patient=True)
+        except (MessageTooLarge, DictFull) as error:
+            self._site.call(self._part(request, states.FAILURE, error).commit, patient=True)
+        self._finish_chord(request)
+
+    def _part(self, request: Any, state: str, result: Any) -> BlindWrite:
+        part = self.encode([request.group_index, str(request.id), state, self.encode_result(result, state)])
+        return self._chord(request.group).adding(request.id, part)
+
+    def _finish_chord(self, request: Any) -> None:
+        self._chord(request.group).finish_if_complete(partial(self._send_callback, request))
+
+    def _send_callback(self, request: Any, parts: list[Any], size: int, shape: list[Any] | None) -> None:
+        """Send the callback of a complete chord, or mark it as failed."""
+        callback = maybe_signature(request.chord, app=self.app)
+        try:
+            if len(parts) < size:
+                raise ChordError(f"only {len(parts)} of {size} parts are left: the others have expired or were deleted")
+            callback.delay(self._results_of(parts, shape))
+        except Exception as error:
+            logger.exception("the chord %r has failed", request.group)
+            self.chord_error_from_stack(
+                callback, error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")
+            )
+
+    def _results_of(self, parts: list[Any], shape: list[Any] | None) -> list[Any]:
+        """Return the argument of a chord's callback. Raises `ChordError` if a part has failed."""
+        results = {}
+        for _, task_id, state, result in sorted(
+            map(self.decode, parts), key=lambda part: inf if part[0] is None else part[0]
+        ):
+            results[task_id] = self._value_of(task_id, state, result)
+
+        def fill(item: str | list[Any]) -> Any:
+            if isinstance(item, list):
+                return [*map(fill, item)]
+            if item in results:
+                return results[item]
+            meta = self.wait_for(item, timeout=self.app.conf.result_chord_join_timeout)
+            return self._value_of(item, meta["status"], meta["result"])
+
+        return [*results.values()] if shape is None else [*map(fill, shape)]
+
+    def _value_of(self, task_id: str, state: str, result: Any) -> Any:
+        if state in states.PROPAGATE_STATES:
+            cause = self.exception_to_python(result)
+            raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
+        return result
+
+
+def _before_forking(**_: Any) -> None:
+    """Ensure the quota once for a worker, so that its child processes don't repeat the work or the warning."""
+    signals.worker_before_create_process.disconnect(_before_forking)
+    if isinstance(backend := current_app.backend, ReplidictBackend):
+        backend.ensure_quota()
+
+
+signals.worker_before_create_process.connect(_before_forking)
+
+
+def _ttl_of(expires: float | str | None) -> float | None:
+    """Convert one of Celery's settings for expiry, in which 0 means never."""
+    return float(expires or 0) or None
+
+
+def _shape_of(results: Iterable[Any]) -> list[Any]:
+    return [_shape_of(each.results) if isinstance(each, ResultSet) else str(each.id) for each in results]
+
+
+def _leaves(result: Any) -> list[Any]:
+    return [leaf for each in result.results for leaf in _leaves(each)] if isinstance(result, ResultSet) else [result]

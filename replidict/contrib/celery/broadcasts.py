@@ -1,0 +1,81 @@
+"""Broadcasts: events, control commands and their replies, and the messages of other fanout exchanges.
+
+A listener registers itself, and watches a key. A sender finds the listeners in its own copy, and announces the message
+on their keys. So nothing is written if nobody listens, and no message is ever stored.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+
+from replidict import DictFull, DiskFull, HistoryLost, Registration
+from replidict.api.for_adapters import NewValues, announce
+from replidict.contrib.celery.site import Dict, Site, logger
+
+REGISTER_EVERY = 3.0
+"""How often a listener tries to register itself while the dict is full, in seconds."""
+
+
+class BroadcastListener:
+    """Receives the broadcasts of an exchange whose routing keys match a pattern, in which `#` stands for any text."""
+
+    def __init__(self, site: Site, d: Dict, exchange: str, pattern: str, wake: Callable[[], object]) -> None:
+        self._site, self._d, self._exchange, self._pattern = site, d, exchange, pattern
+        self._registration: Registration[str] | None = None
+        self._register_at = 0.0
+        d.barrier()  # so that the watch begins now
+        self._messages = NewValues(d, site.folder("broadcasts", exchange) + pattern, wake)
+        try:
+            self._register()
+        except BaseException:
+            self._messages.close()
+            raise
+
+    def _register(self) -> None:
+        """Tell senders of this listener. A full dict must not stop a worker, which is what empties the queues."""
+        key = self._site.folder("routes", "listeners", self._exchange) + uuid.uuid4().hex
+        try:
+            self._registration = self._d.register(key, self._pattern, ttl=self._site.ttl)
+        except (DictFull, DiskFull) as error:
+            if not self._register_at:
+                logger.warning(
+                    "this process may miss the broadcasts of %r until there is room: %s", self._exchange, error
+                )
+            self._register_at = time.monotonic() + REGISTER_EVERY
+
+    def take(self) -> str | None:
+        """Return the next message, or None if there is none yet."""
+        if self._registration is None and time.monotonic() >= self._register_at:
+            self._register()
+        while True:
+            try:
+                event = self._messages.take()
+            except HistoryLost:
+                logger.warning(
+                    "this process was disconnected or too slow, and may have missed broadcasts of %r", self._exchange
+                )
+            else:
+                return None if event is None else event.value
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._messages.close()
+        if self._registration is not None:
+            self._registration.close()
+
+
+def broadcast(site: Site, d: Dict, exchange: str, routing_key: str, message: str, wait: bool) -> None:
+    """Send a message to those who listen. With `wait`, it reaches all who began to listen before the call."""
+    if wait:
+        d.barrier()
+    for pattern in {pattern for _, pattern in d.scan(site.folder("routes", "listeners", exchange))}:
+        if pattern == routing_key or (is_pattern(pattern) and fnmatchcase(routing_key, pattern.replace("#", "*"))):
+            announce(d, site.folder("broadcasts", exchange) + pattern, message, wait)
+
+
+def is_pattern(routing_key: str) -> bool:
+    """Whether a routing key has wildcards."""
+    return "#" in routing_key or "*" in routing_key

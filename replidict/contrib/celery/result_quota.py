@@ -1,0 +1,81 @@
+"""`ResultQuota`: keeps results that nobody reads from filling the dict, and warns when they are evicted early."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any
+
+from kombu.exceptions import KombuError
+
+from replidict import DictFull
+from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.contrib.quota import ensure_quota
+
+SHARE = 4
+"""By default, results may take the dict's limit divided by this."""
+
+CHECK_EVERY, CHECKS_PER_QUOTA = 10.0, 20
+"""A process looks for evictions after this many seconds, or this often while it writes the size of the quota."""
+
+WARN_EVERY = 3600.0
+"""How often one process of the cluster warns of evictions, in seconds."""
+
+SAMPLE = 20
+"""How many results are read to estimate the age of the oldest one. Task ids are random, and so are the first keys."""
+
+
+class ResultQuota:
+    """The quota of a site's results."""
+
+    def __init__(self, site: Site) -> None:
+        self._site, self._prefix = site, site.folder("results")
+        self._max_bytes = site.max_bytes
+        self._check_at = self._bytes_until_check = 0.0
+
+    def ensure(self) -> None:
+        """Set the quota, unless that has been done."""
+        d = self._site.open()
+        if self._max_bytes is None:
+            d.barrier()
+            self._max_bytes = (d.status().max_dict_bytes or 0) // SHARE or None  # a new cluster has no limit yet
+        if self._max_bytes is not None:
+            ensure_quota(d, self._prefix, self._max_bytes, replace=self._site.max_bytes is not None)
+
+    def before_write(self, d: Dict, size: int, decode: Callable[[Any], Any]) -> None:
+        """Call this before a result of `size` bytes is stored."""
+        self._bytes_until_check -= size
+        if self._bytes_until_check > 0 and time.monotonic() < self._check_at:
+            return
+        self.ensure()
+        quota = next((each for each in d.quotas() if each.prefix == self._prefix), None)
+        self._check_at = time.monotonic() + CHECK_EVERY
+        self._bytes_until_check = (quota.max_bytes if quota else self._max_bytes or 0) / CHECKS_PER_QUOTA
+        if quota is None or not quota.evicted or quota.used_bytes + size < 0.9 * quota.max_bytes:
+            return
+        key = self._site.prefix + "warned-of-eviction"
+        with suppress(DictFull):
+            if key not in d and d.add(key, True, ttl=WARN_EVERY):
+                logger.warning(
+                    "results now last only about %.0f s, because the oldest are evicted from their quota of %d bytes. "
+                    "Their tasks then look PENDING. Use ignore_result=True for results that nobody reads, or raise "
+                    "the quota with max_bytes= in the URL or with: replidict quota set %s SIZE --evict",
+                    self._oldest_age(d, decode),
+                    quota.max_bytes,
+                    shlex.quote(self._prefix),
+                )
+
+    def _oldest_age(self, d: Dict, decode: Callable[[Any], Any]) -> float:
+        now, oldest = datetime.now(UTC), 0.0
+        for _, value in d.scan(self._prefix, limit=SAMPLE):
+            with suppress(KombuError, KeyError, TypeError, ValueError):  # it is unfinished, or from another app
+                oldest = max(oldest, (now - datetime.fromisoformat(decode(value)["date_done"])).total_seconds())
+        return oldest
+
+
+quota_of = lru_cache(maxsize=64)(ResultQuota)
+"""Returns the quota that all backends of a site share."""

@@ -1,0 +1,153 @@
+"""`Site`: the dict and the keys that a URL stands for, and what the broker and the backend do about its errors.
+
+The keys under the prefix:
+
+    queues/QUEUE/                       an ordinary queue for each of Celery's
+    routes/bindings/EXCHANGE/...        which queues an exchange routes to
+    routes/listeners/EXCHANGE/...       who listens to broadcasts; each key has its listener's lease
+    broadcasts/EXCHANGE/...             only ever seen by watches
+    results/TASK                        the only keys with a quota
+    groups/GROUP, chords/GROUP/...
+    APP/...                             beat
+
+A process copies only `routes/`.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any, TypeAlias, TypeVar
+from urllib.parse import quote
+
+from celery import current_task
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import EncodeError
+
+from replidict import (
+    AccessDenied,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    NotCommitted,
+    ReplicatedDict,
+    ReplidictError,
+    SecurityError,
+    StorageError,
+)
+from replidict.api.for_adapters import prefixes_to_copy, with_timeout
+from replidict.contrib.opened import opener
+from replidict.contrib.quota import max_bytes_of
+from replidict.contrib.settings import CHOICES, is_url, settings_of
+
+logger = logging.getLogger("replidict.contrib.celery")
+
+Dict: TypeAlias = ReplicatedDict[str, Any]
+T = TypeVar("T")
+
+PREFIX = "celery/"
+
+OUTAGE_MAX = 600.0
+"""How long a running task waits for the cluster, in seconds. If it gave up, its chain or chord would never finish."""
+
+RETRY_AFTER = 0.5
+"""The time between two attempts to connect, in seconds."""
+
+PAGE = 500
+"""How many keys are read or deleted at once."""
+
+
+class ClusterUnavailable(ConnectionError):
+    """The dict can't be used at the moment. Celery connects again after this error."""
+
+
+class MessageTooLarge(EncodeError, EncodingError):
+    """A message or a result exceeds `max_value_bytes`. Celery marks a task as failed after an `EncodeError`."""
+
+
+class Site:
+    """What all connections and backends of a process with the same URL share."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        if not is_url(url):
+            raise ValueError(CHOICES)
+        settings = settings_of(url, {})
+        self.prefix: str = settings.pop("prefix", PREFIX) + (namespace and f"{namespace}/")
+        self.max_bytes = max_bytes_of(settings.pop("max_bytes", None))
+        self.ttl: float = settings.pop("ttl", 10.0)
+        if not 1 <= self.ttl <= 3600:
+            raise ValueError(f"ttl={self.ttl:g}: must be a number of seconds from 1 to 3600")
+        copied = prefixes_to_copy(settings.get("copy", False))
+        settings["copy"] = copied is None or [*copied, self.folder("routes")]
+        self._opener = opener(None, self.prefix, settings, None)
+        self._was_open = False
+        self._patient: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
+
+    def folder(self, *names: str) -> str:
+        """Return the prefix for a path of names, which may contain any characters."""
+        return self.prefix + "".join(f"{quote(name, safe='@:#*')}/" for name in names)
+
+    def open(self) -> Dict:
+        """Return the dict, and open it if necessary."""
+        d = self._opener()
+        self._was_open = True
+        return d
+
+    def call(self, function: Callable[[Dict], T], patient: bool | None = None) -> T:
+        """Call a function with the dict, and convert its errors. A `patient` call waits for an outage to end, and may
+        run the function again on a new connection. By default, only the calls of a running task are patient."""
+        if patient is None:
+            patient = bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
+        deadline, has_warned = time.monotonic() + OUTAGE_MAX, False
+        while True:
+            d = None
+            try:
+                d = self.open()
+                return function(self._patient_view(d) if patient else d)
+            except ReplidictError as error:
+                if not (patient and self.may_pass(error, d) and time.monotonic() < deadline):
+                    raise self.convert(error) from error.__cause__
+                if not has_warned:
+                    logger.warning("waiting up to %g s for the cluster: %s", OUTAGE_MAX, error)
+                    has_warned = True
+            time.sleep(RETRY_AFTER)
+
+    def may_pass(self, error: ReplidictError, d: Dict | None) -> bool:
+        """Whether it makes sense to wait, and to repeat a call. `d` is its dict, or None if opening has failed."""
+        if not isinstance(self.convert(error), ClusterUnavailable):
+            return False
+        if d is None:  # credentials that have worked before may be in the middle of a rotation
+            return self._was_open or not isinstance(error, SecurityError | StorageError)
+        return d is not self._opener.current or isinstance(error, NotCommitted | TimeoutError)
+
+    def _patient_view(self, d: Dict) -> Dict:
+        if self._patient is None or self._patient[0] is not d:
+            self._patient = d, with_timeout(d, OUTAGE_MAX)
+        return self._patient[1]
+
+    def convert(self, error: ReplidictError) -> Exception:
+        """Return the error that Celery should see. It is `ClusterUnavailable` if another attempt may succeed."""
+        if isinstance(error, EncodingError):
+            return MessageTooLarge(str(error)) if "max_value_bytes" in str(error) else error
+        if isinstance(error, AccessDenied) and " may not " in str(error):
+            return AccessDenied(f"{error}: Celery needs write access to {self.prefix}")
+        return error if isinstance(error, DictFull | DiskFull) else ClusterUnavailable(str(error))
+
+
+_site = lru_cache(maxsize=64)(Site)
+
+
+def site_of(url: str | None, transport_options: Mapping[str, Any] | None) -> Site:
+    """Return the site of a URL. Celery creates a backend for each thread or greenlet, so sites are cached."""
+    try:
+        return _site(url or "", (transport_options or {}).get("global_keyprefix") or "")
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"Celery's replidict: URL is invalid: {error}") from None
+
+
+def masked(url: str) -> str:
+    """Return a URL without its credentials."""
+    return re.sub(r"(\b(?:secret|token)=)[^&]*|(?<=://)[^/?]*(?=@)", r"\1**", url)

@@ -1,0 +1,165 @@
+"""`ReplidictTransport`: the kombu transport for `replidict://`. It connects, and delivers what its channels receive,
+either in Celery's event loop or in `drain_events`."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from contextlib import suppress
+from functools import cached_property
+from math import inf
+from typing import Any
+
+from celery import signals
+from celery.exceptions import ImproperlyConfigured
+from kombu.transport import virtual
+from typing_extensions import override
+
+from replidict import ReplicatedDict, ReplidictError, __version__
+from replidict.contrib.celery.broadcasts import BroadcastListener
+from replidict.contrib.celery.channel import ReplidictChannel
+from replidict.contrib.celery.site import ClusterUnavailable, Site, masked, site_of
+from replidict.contrib.celery.worker import adapt_worker
+from replidict.contrib.opened import in_use
+
+TURN = 0.005
+"""For how many seconds messages are delivered before the event loop gets its turn again."""
+
+CHECK_EVERY = 1.0
+"""How often an idle connection repeats what the cluster has refused, in seconds. Otherwise a check sends nothing."""
+
+signals.worker_init.connect(adapt_worker)
+
+
+class ReplidictTransport(virtual.Transport):
+    """One of kombu's connections. All connections of a process share a dict."""
+
+    Channel = ReplidictChannel
+    can_parse_url = True
+    driver_name = "replidict"
+    driver_type = "redis"  # Celery allows no other type both mingle and `worker_disable_prefetch`
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+    connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, ClusterUnavailable)
+
+    def __init__(self, client: Any, **kwargs: Any) -> None:
+        super().__init__(client, **kwargs)
+        self.listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = {}
+        """The listeners of each queue, by exchange and pattern."""
+        self._pid = os.getpid()
+        self._woken = threading.Event()
+        self._is_interrupted = False
+        self._check_at = 0.0
+        self._hub: Any = None
+        self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
+
+    @cached_property
+    def site(self) -> Site:
+        """The dict and the keys of this connection's URL."""
+        if len(set(self.client.alt)) > 1:
+            raise ImproperlyConfigured("give one broker URL with all nodes: replidict://?connect=HOST:PORT,HOST:PORT")
+        self.client.cycle = None  # kombu can't switch to such a URL, not even in a list of one
+        return site_of(self.client.hostname, self.client.transport_options)
+
+    @override
+    def driver_version(self) -> str:
+        return __version__
+
+    @override
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        return uri if include_password else masked(uri or "")
+
+    @override
+    def establish_connection(self) -> Any:
+        self.site.call(ReplicatedDict.barrier)
+        return super().establish_connection()
+
+    @override
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        if self._pid == os.getpid():  # a forked child shares the parent's poller, and has none of its listeners
+            self.unregister_from_event_loop(connection, self._hub)
+            while self.listeners:
+                for listener in self.listeners.popitem()[1].values():
+                    listener.close()
+        in_use.pop(self, None)
+
+    def wake(self) -> None:
+        """Have the consumer look for messages. Any thread may call this."""
+        if not self._woken.is_set():
+            self._woken.set()
+            if (sockets := self._sockets) is not None:
+                with suppress(OSError):  # it is full, or has just been closed
+                    sockets[1].send(b"!")
+
+    def interrupt(self) -> None:
+        """Make the consumer's loop take a turn, even if there is no message."""
+        self._is_interrupted = self._hub is None
+        self.wake()
+
+    def _deliver_next(self) -> bool:
+        """Deliver one message, if there is one. Control commands come before tasks."""
+        try:
+            takers = (ReplidictChannel.next_broadcast, ReplidictChannel.next_job)
+            found = next(filter(None, (take(channel) for take in takers for channel in self.channels)), None)
+        except ReplidictError as error:
+            raise self.site.convert(error) from None
+        if found is not None:
+            self._deliver(*found)
+        return found is not None
+
+    def _step(self) -> None:
+        for channel in self.channels:
+            if channel.step():
+                self.wake()
+        if (now := time.monotonic()) >= self._check_at:
+            self._check_at = now + CHECK_EVERY
+            self.wake()
+
+    @override
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        deadline = time.monotonic() + (inf if timeout is None else timeout)
+        while True:
+            self._woken.clear()
+            if self._deliver_next() or self._is_interrupted:
+                self._is_interrupted = False
+                self.wake()  # more may have arrived for the event loop
+                return
+            self._step()
+            if (left := deadline - time.monotonic()) <= 0:
+                raise TimeoutError("no message has arrived")
+            self._woken.wait(min(left, CHECK_EVERY))
+
+    @override
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self.unregister_from_event_loop(connection, self._hub)
+        sockets = socket.socketpair()
+        for each in sockets:
+            each.setblocking(False)
+        self._hub, self._sockets = loop, sockets
+        loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
+        loop.on_tick.add(self._step)
+        sockets[1].send(b"!")
+
+    @override
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        sockets, self._sockets, self._hub = self._sockets, None, None
+        if sockets is not None:
+            loop.on_tick.discard(self._step)
+            if sockets[0].fileno() in loop.readers:  # a closed loop would open a new poller
+                loop.remove(sockets[0].fileno())
+            for each in sockets:
+                each.close()
+
+    def _on_wake(self, readable: socket.socket) -> None:
+        with suppress(BlockingIOError):
+            readable.recv(4096)
+        self._woken.clear()
+        deadline = time.monotonic() + TURN
+        while self._deliver_next():
+            if time.monotonic() > deadline:
+                self.wake()
+                return

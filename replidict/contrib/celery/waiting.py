@@ -1,0 +1,94 @@
+"""Waits for the states of tasks with watches, also through an outage."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Generator
+from contextlib import ExitStack, closing, suppress
+from math import inf
+from typing import Any
+
+from celery import exceptions
+
+from replidict import HistoryLost, ReplidictError
+from replidict.api.for_adapters import Lookup, NewValues
+from replidict.contrib.celery.site import OUTAGE_MAX, RETRY_AFTER, ClusterUnavailable, Dict, Site
+
+WATCHES_MAX = 100
+"""A caller that waits for more results than this watches all results, instead of each of its own."""
+
+READ_WITHIN = 1.0
+"""How many seconds the first read gets, even if the caller's timeout is shorter."""
+
+IDLE_FACTOR = 50
+"""After `on_interval`, a caller waits at least this many times the CPU time that it took. Celery's own function reads
+every unfinished part of a chord, which would keep the cluster busy."""
+
+
+class StateWait:
+    """One call of `get`. The caller removes a key from `keys` when it no longer waits for it."""
+
+    def __init__(
+        self,
+        site: Site,
+        keys: Collection[str],
+        timeout: float | None,
+        interval: float,
+        on_interval: Callable[[], object] | None,
+    ) -> None:
+        self._site, self._keys, self._interval, self._on_interval = site, keys, interval, on_interval
+        self._deadline = time.monotonic() + (inf if timeout is None else timeout)
+        self._interval_at = time.monotonic() + interval
+        self._revisions: dict[str, int] = {}
+        self._woken = threading.Event()
+
+    def states(self) -> Generator[tuple[str, Any]]:
+        """Yield each key with its current value, and with each later one. Raises Celery's `TimeoutError`."""
+        while self._keys:
+            d = None
+            try:
+                d = self._site.open()
+                with closing(self._follow(d)) as values:
+                    for key, revision, value in values:
+                        if key in self._keys and revision > self._revisions.get(key, 0):
+                            self._revisions[key] = revision
+                            yield key, value
+            except HistoryLost:
+                self._pause(0)
+            except ReplidictError as error:
+                if not self._site.may_pass(error, d):
+                    raise self._site.convert(error) from None
+                self._woken.clear()
+                self._pause(RETRY_AFTER)
+
+    def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
+        are_many = len(self._keys) > WATCHES_MAX
+        with ExitStack() as stack:
+            watches = [
+                stack.enter_context(closing(NewValues(d, key, self._woken.set, are_many)))
+                for key in ([self._site.folder("results")] if are_many else self._keys)
+            ]
+            seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
+            for key, stored in Lookup(d, False, seconds).keys(list(self._keys)).items():
+                yield key, stored.revision, stored.value()
+            while self._keys:
+                self._woken.clear()
+                for watch in watches:
+                    while self._keys and (event := watch.take()) is not None:
+                        yield event.key, event.revision, event.value
+                if self._keys:
+                    self._pause(self._interval)
+
+    def _pause(self, seconds: float) -> None:
+        """Wait for a change, for at most `seconds`."""
+        if self._on_interval is not None and time.monotonic() >= self._interval_at:
+            began = time.thread_time()
+            with suppress(ClusterUnavailable):
+                self._on_interval()
+            self._interval_at = time.monotonic() + max(self._interval, IDLE_FACTOR * (time.thread_time() - began))
+            if self._woken.is_set():
+                return
+        if (left := self._deadline - time.monotonic()) <= 0:
+            raise exceptions.TimeoutError("The operation timed out.")
+        self._woken.wait(min(seconds, left))

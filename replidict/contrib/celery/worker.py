@@ -1,0 +1,61 @@
+"""Adapts a Celery worker whose broker is replidict. Other workers are left alone."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial, update_wrapper
+from typing import Any
+
+from celery import bootsteps
+from typing_extensions import override
+
+from replidict.contrib.celery.site import masked
+from replidict.contrib.settings import is_url
+
+
+def adapt_worker(sender: Any, **_: Any) -> None:
+    """Handle the signal `worker_init`. Gossip is turned off, or all heartbeats would go through the log."""
+    if is_url(sender.app.connection_for_read().hostname):
+        sender.options["without_gossip"] = True
+        sender.app.steps["consumer"].add(ConsumerStep)
+
+
+class ConsumerStep(bootsteps.StartStopStep):
+    """Has acknowledgements sent promptly, drops lost tasks, and keeps credentials out of `inspect stats`."""
+
+    requires = ("celery.worker.consumer.connection:Connection",)
+
+    def __init__(self, consumer: Any, **kwargs: Any) -> None:
+        super().__init__(consumer, **kwargs)
+        self._loop_thread = 0
+        call_soon = consumer.call_soon
+
+        def call_and_wake(*args: Any, **kwargs: Any) -> Any:
+            """Celery 5.6 doesn't wake its loop when a pool's thread or greenlet hands it an acknowledgement."""
+            promise = call_soon(*args, **kwargs)
+            if threading.get_ident() != self._loop_thread and (connection := consumer.connection) is not None:
+                connection.transport.interrupt()
+            return promise
+
+        consumer.call_soon = call_and_wake
+        for name in ("apply_eta_task", "_limit_post_eta"):
+            setattr(consumer, name, update_wrapper(partial(_unless_lost, run := getattr(consumer, name)), run))
+
+    @override
+    def start(self, consumer: Any) -> None:
+        self._loop_thread = threading.get_ident()
+
+    @override
+    def info(self, consumer: Any) -> dict[str, Any]:
+        if consumer.connection is None:
+            return {}
+        broker = {name: value for name, value in consumer.connection.info().items() if name != "password"}
+        return {"broker": broker | {"hostname": masked(broker["hostname"]), "alternates": []}}
+
+
+def _unless_lost(run: Callable[..., object], task: Any, *args: Any) -> None:
+    """Run a task whose ETA has come, unless it is back in the queue. Celery 5.6 keeps such tasks under gevent, and no
+    release notices the loss while its pool blocks its loop."""
+    if not task.message.channel.has_lost(task.message.delivery_tag):
+        run(task, *args)

@@ -1,0 +1,318 @@
+"""`Prefetcher`: takes jobs from several queues under one limit, and ends them in batches. It is for adapters with an
+event loop of their own, such as Celery's.
+
+Rules:
+
+1. At most one request waits in each queue, so idle workers take turns. While a queue has a backlog, more and more
+   requests that don't wait are sent ahead of that one.
+2. A waiting request doesn't count towards the limit. If it gets a job for which there is no room, the job is given
+   back as if it had never been taken.
+3. Each commit costs every node much more than a job does. So requests and endings are collected until half of the
+   limit is free, but for at most `LINGER`. A thread keeps that deadline, because the caller's loop may be blocked.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import cycle, islice
+from typing import Any
+
+from replidict.copy.calls import NOTHING, not_current
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.jobs import DONE, FAILED, RUNNING, Ending, JobRequest, JobSpec
+from replidict.copy.leases import do_nothing, milliseconds
+from replidict.copy.locks import ASKED, HELD, REFUSED, WAITING
+from replidict.copy.waiting import Pending, Steps, Waiter, run
+from replidict.errors import AccessDenied, LeaseLost, ReplidictError, raise_copy
+from replidict.operations.job_errors import error_text
+from replidict.operations.queues import adopting
+from replidict.operations.value_codec import ValueCodec
+from replidict.runtime.logging_thread import Logger
+
+logger = Logger(__name__)
+
+LINGER = 0.02
+"""How long a request or an ending waits for others to share its batch, in seconds."""
+
+BATCH_MAX, GROWTH = 64, 4
+"""How many jobs are requested at once, and by what factor a queue's share grows while it has a backlog."""
+
+PAUSE = 5.0
+"""For how many seconds no job is requested after a token has reached its limit."""
+
+
+@dataclass(eq=False)
+class _Subscription:
+    """A queue from which jobs are taken."""
+
+    spec: JobSpec
+    batch: int = 1
+    """How many jobs to request next."""
+    was_empty: bool = False
+    last: JobRequest | None = None
+    """The request that may wait, until it has a job."""
+
+
+@dataclass(eq=False, slots=True)
+class Prefetched:
+    """A job that the caller has got, and must end."""
+
+    prefix: str
+    attempts: int
+    value: Callable[[], Any]
+    """Decodes the value."""
+    request: JobRequest
+
+
+class Prefetcher:
+    """Takes jobs for one consumer. Thread-safe. Only `subscribe`, `take_now` and `close` wait for the cluster.
+
+    `room` returns how many more jobs the caller can take. `wake` is called when `take` may have a job or an error. Any
+    thread may call these two, and they must not block.
+    """
+
+    def __init__(
+        self,
+        copy: DictCopy,
+        codec: ValueCodec,
+        timeout: float,
+        ttl: float,
+        room: Callable[[], int],
+        wake: Callable[[], object],
+    ) -> None:
+        self._copy, self._codec, self._timeout = copy, codec, timeout
+        self._ttl, self._room, self._wake = ttl, room, wake
+        self._queues: dict[str, _Subscription] = {}  # the one that was served longest ago comes first
+        self._asked: set[JobRequest] = set()  # not answered yet
+        self._changed: deque[JobRequest] = deque()  # filled by the node's thread
+        self._ready: deque[JobRequest] = deque()  # granted, and not taken by the caller yet
+        self._taken: set[JobRequest] = set()
+        self._ended: list[JobRequest] = []  # their endings are not sent yet
+        self._error: ReplidictError | None = None
+        self._paused_until = 0.0
+        self._is_closed = False
+        self._lock = threading.RLock()
+        self._has_work = threading.Event()
+        self._thread = threading.Thread(target=self._send_regularly, name="replidict prefetcher", daemon=True)
+        self._thread.start()
+
+    def subscribe(self, prefix: str) -> None:
+        """Begin to take the jobs of a queue."""
+        run(self._copy, adopting, prefix, True, self._timeout)
+        with self._lock:
+            self._queues.setdefault(prefix, _Subscription(JobSpec(prefix, self._ttl)))
+
+    def unsubscribe(self, prefix: str) -> None:
+        """Stop taking the jobs of a queue, and give back those that the caller has not got."""
+        with self._lock:
+            if (queue := self._queues.pop(prefix, None)) is None:
+                return
+            unwanted = {each for each in (queue.last, *self._asked, *self._ready) if each and each.name == prefix}
+            self._asked -= unwanted
+            self._ready = deque(each for each in self._ready if each not in unwanted)
+            self._ended += unwanted
+            self._send(takes=False)
+
+    def step(self) -> bool:
+        """Request more jobs if it is time. Call this whenever the room may have grown. Returns whether `take` has a job
+        or an error."""
+        with self._lock:
+            self._collect()
+            if (queues := self._unasked()) and (free := self._free()) > 0:
+                is_low = free >= min(len(self._taken) + len(self._ready) + len(self._asked), BATCH_MAX // 2)
+                if is_low and (self._ended or not all(queue.was_empty for queue in queues)):
+                    self._send()
+                else:
+                    self._send_soon()
+            return self._error is not None or (bool(self._ready) and self._room() > 0)
+
+    def take(self) -> Prefetched | None:
+        """Return the next job that has arrived, if there is room for it.
+
+        Raises `LeaseLost` once the caller has lost its jobs, or the error with which a request was refused.
+        """
+        with self._lock:
+            self._collect()
+            if (error := self._copy.failure or self._error) is not None:
+                raise_copy(error)
+            while self._ready and self._room() > 0:
+                request = self._ready.popleft()
+                self._copy.leases.expire_if_overdue(request.lease)
+                if request.state is HELD:
+                    return self._begin(request)
+            return None
+
+    def take_now(self, prefix: str) -> Prefetched | None:
+        """Return the first job of a queue, regardless of the limit, or None if the cluster has none."""
+        with self._lock:
+            self._collect()
+            for request in self._ready:
+                if request.name == prefix and request.state is HELD:
+                    self._ready.remove(request)
+                    return self._begin(request)
+        return run(self._copy, self._taking, JobSpec(prefix, self._ttl))
+
+    def has_lost(self, job: Prefetched) -> bool:
+        """Whether the lease of a job has ended. `take` then raises `LeaseLost`."""
+        self._copy.leases.expire_if_overdue(job.request.lease)
+        return bool(job.request.lease.why) and job.request.why != job.request.taken
+
+    def finish(self, job: Prefetched) -> None:
+        """Remove a job. Like the other endings, this does nothing if the job was lost."""
+        self._end(job, DONE)
+
+    def fail(self, job: Prefetched, reason: str) -> None:
+        """Mark a job as failed."""
+        self._end(job, Ending(FAILED, error_text(reason, None), 0))
+
+    def give_back(self, job: Prefetched, delay: float = 0.0, count: bool = True) -> None:
+        """Give a job back. Without a delay, this is applied before all later writes of this process."""
+        with self._lock:
+            self._end(job, Ending(rest_ms=milliseconds(delay) if delay else 0, counts=count))
+            if not delay:
+                self._send(takes=False)
+
+    def close(self) -> None:
+        """Stop taking jobs, and wait until all endings are applied, if the cluster can be reached."""
+        with self._lock:
+            self._is_closed = True
+            for prefix in list(self._queues):
+                self.unsubscribe(prefix)
+            self._send(takes=False)
+        self._has_work.set()
+        if self._error is None and self._copy.proposals.busy:
+            with suppress(ReplidictError):  # the endings stay queued
+                run(self._copy, Waiter.write, NOTHING, self._timeout)
+
+    def _taking(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
+        yield from adopting(waiter, spec.name, True, self._timeout)
+        request, answer = self._new_request(spec), Pending(waiter)
+        on_change, request.woken = request.woken, answer.finish
+        try:
+            self._copy.locks.ask(request, spec, wait=False)
+            if not (yield from answer.wait(self._timeout)):
+                raise not_current(self._copy, self._timeout)
+            if request.error is not None:
+                raise request.error
+            request.woken = on_change
+            with self._lock:
+                return self._begin(request) if request.state is HELD else None
+        finally:
+            if request.state is REFUSED:
+                self._forget(request)
+            elif request.attempt is not RUNNING:
+                self._copy.locks.withdraw(request)
+
+    def _begin(self, request: JobRequest) -> Prefetched:
+        job = request.begin()
+        self._taken.add(request)
+        decode = partial(self._codec.decode, job.key, job.item.value)
+        return Prefetched(request.name, job.attempts, decode, request)
+
+    def _end(self, job: Prefetched, ending: Ending) -> None:
+        with self._lock:
+            job.request.plan(ending)
+            self._taken.discard(job.request)
+            self._ended.append(job.request)
+            self._send_soon()
+
+    def _new_request(self, spec: JobSpec) -> JobRequest:
+        request = self._copy.locks.request(spec, do_nothing)
+        assert isinstance(request, JobRequest)
+        request.internal = True
+        request.woken = partial(self._on_change, request)
+        return request
+
+    def _forget(self, request: JobRequest) -> None:
+        request.woken = do_nothing  # breaks a reference cycle
+        self._copy.locks.forget(request)
+
+    def _on_change(self, request: JobRequest) -> None:
+        self._changed.append(request)
+        self._send_soon()
+        self._wake()
+
+    def _collect(self) -> None:
+        """Handle the requests that the cluster has answered, granted or ended."""
+        while self._changed:
+            request = self._changed.popleft()
+            state, queue = request.state, self._queues.get(request.name)
+            if request in self._taken and request.lease.why:
+                self._error = LeaseLost(f"this worker has lost the jobs that it had taken: {request.lease.why}")
+            if queue is None or state is ASKED or not (request in self._asked or request is queue.last):
+                continue
+            self._asked.discard(request)
+            if state is WAITING:
+                continue
+            if request is queue.last:
+                queue.last = None
+                queue.was_empty = request.asked.result is not True
+                queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
+            if state is HELD:
+                self._ready.append(request)
+            elif request.error is not None:
+                self._on_refusal(request.error)
+            elif state is REFUSED:
+                self._forget(request)
+
+    def _on_refusal(self, error: ReplidictError) -> None:
+        if not (isinstance(error, AccessDenied) and "holds or awaits" in str(error)):
+            self._error = error
+            self._wake()
+        elif time.monotonic() >= self._paused_until:
+            self._paused_until = time.monotonic() + PAUSE
+            logger.warning("this worker takes no jobs for %g s: %s. Prefetch less, or use more tokens", PAUSE, error)
+
+    def _unasked(self) -> list[_Subscription]:
+        """Return the queues in which no request is under way."""
+        if self._error is not None or time.monotonic() < self._paused_until:
+            return []
+        return [queue for queue in self._queues.values() if queue.last is None]
+
+    def _free(self) -> int:
+        return self._room() - len(self._ready) - len(self._asked)
+
+    def _send_soon(self) -> None:
+        if not self._has_work.is_set():
+            self._has_work.set()
+
+    def _send_regularly(self) -> None:
+        while not self._is_closed and self._copy.failure is None:
+            self._has_work.wait()
+            time.sleep(LINGER)
+            self._has_work.clear()
+            with self._lock:
+                self._collect()
+                while self._ready and len(self._ready) > self._room():  # rule 2
+                    self._ended.append(self._ready.pop())
+                self._send()
+
+    def _send(self, takes: bool = True) -> None:
+        """Send the endings, and as many requests as there is room for, in one batch."""
+        ended, self._ended = self._ended, []
+        try:
+            for request in ended:
+                request.woken = do_nothing
+                self._copy.locks.release(request, do_nothing, later=True)
+            if takes:
+                self._ask()
+        except ReplidictError as error:
+            self._on_refusal(error)
+        if self._copy.proposals.queued:
+            self._copy.proposals.flush()
+
+    def _ask(self) -> None:
+        shares = Counter(islice(cycle(self._unasked()), max(min(self._free(), BATCH_MAX), 0)))
+        for queue, share in shares.items():
+            for left in reversed(range(min(share, queue.batch))):
+                request = self._new_request(queue.spec)
+                self._copy.locks.ask(request, queue.spec, wait=not left, later=True)
+                self._asked.add(request)
+            queue.last = request
+            self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)

@@ -1,0 +1,3 @@
+from typing import Any
+
+def maybe_signature(signature: Any, app: Any) -> Any: ...

@@ -1,0 +1,7 @@
+from typing import Any
+
+class ResultSet:
+    id: str
+    results: list[Any]
+
+class GroupResult(ResultSet): ...

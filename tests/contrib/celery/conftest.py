@@ -1,0 +1,38 @@
+"""A node in this process, and URLs for it."""
+
+from dataclasses import replace
+
+import pytest
+from kombu import pools
+
+from replidict import ReplicatedDict
+from replidict.contrib.opened import close_all
+from tests.support.clusters import QUICK, SECRET, free_addresses
+
+
+@pytest.fixture
+def node(tmp_path, request):
+    """Its parameter is the limit of the dict."""
+    options = replace(QUICK, max_dict_bytes=getattr(request, "param", None))
+    with ReplicatedDict(
+        tmp_path / "node", address=free_addresses(1)[0], secret=SECRET, options=options, timeout=60
+    ) as d:
+        d.barrier()
+        yield d
+        pools.reset()
+        close_all()
+
+
+def url_with(node, file, text):
+    file.write_text(text)
+    return f"replidict://?connect={node.status().address}&timeout=60&ttl=600&{file.name}_file={file}"
+
+
+@pytest.fixture
+def url(node, tmp_path):
+    return url_with(node, tmp_path / "secret", SECRET)
+
+
+@pytest.fixture
+def token_url(node, tmp_path):
+    return url_with(node, tmp_path / "token", node.create_token("celery", write="celery/"))

@@ -1,0 +1,154 @@
+"""The result backend, called as a worker would call it."""
+
+from __future__ import annotations
+
+import copy
+import sys
+
+import pytest
+from celery import exceptions
+from celery.app.task import Context
+
+from replidict.contrib.celery import waiting
+from replidict.contrib.celery.site import site_of
+from tests.contrib.celery.shop import TIMEOUT, app_for
+
+LIMIT = 4 * 2**20
+
+
+@pytest.fixture
+def app(url):
+    return app_for(url)
+
+
+def finish_part(app, index, result=None):
+    callback = app.signature("total", task_id="callback")
+    request = Context(id=f"part-{index}", group="chord", group_index=index, chord=callback)
+    app.backend.mark_as_done(request.id, index if result is None else result, request)
+
+
+def callbacks(app):
+    """Take the tasks that were sent, and return the first argument of each."""
+    with app.connection() as connection:
+        messages = iter(lambda: connection.default_channel.basic_get("celery", no_ack=True), None)
+        return [each.payload[0][0] for each in messages]
+
+
+def test_nothing_overwrites_a_success(node, app):
+    """Not even a worker that has stored the previous state does."""
+    other = copy.copy(app.backend)
+    other.mark_as_started("task")
+    app.backend.mark_as_done("task", 1)
+    other.mark_as_failure("task", ValueError())
+    assert app.AsyncResult("task").get(TIMEOUT) == 1
+    assert 80_000 < node.ttl("celery/results/task") < 86_401
+    app.AsyncResult("task").forget()
+    assert app.AsyncResult("task").state == "PENDING"
+
+
+@pytest.mark.parametrize("watches_max", [0, 100])
+def test_get_is_woken_by_each_state(app, monkeypatch, watches_max):
+    """A group waits on a watch for each task or on one for all, and doesn't poll."""
+    monkeypatch.setattr(waiting, "WATCHES_MAX", watches_max)
+    later, seen = [("a", 3, "SUCCESS"), ("b", 2, "SUCCESS"), ("a", 1, "PROGRESS")], []
+
+    def on_message(meta):
+        seen.append(meta["result"])
+        if later:
+            app.backend.store_result(*later.pop())
+
+    app.backend.store_result("a", 0, "PROGRESS")
+    group = app.GroupResult("group", [*map(app.AsyncResult, "ab")])
+    assert group.get(TIMEOUT, interval=3600, on_message=on_message) == [3, 2]
+    assert seen == [0, 1, 2, 3]
+
+
+def test_get_keeps_its_timeout(node, app):
+    """That includes nested groups, and a cluster that is down."""
+    with pytest.raises(exceptions.TimeoutError):
+        app.GroupResult("outer", [app.GroupResult("inner", [app.AsyncResult("a")])]).get(0.01)
+    node.close()
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("a").get(0.01)
+
+
+def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
+    """A wrong secret or a dict that is closed is reported at once."""
+    (tmp_path / "secret").write_text("another secret of a sufficient length")
+    with pytest.raises(ConnectionError, match="secret"):
+        app_for(url).AsyncResult("task").get(TIMEOUT)
+    site_of(embedded := f"replidict://{tmp_path}/own?share=false", {}).open().close()
+    with pytest.raises(ConnectionError, match="closed"):
+        app_for(embedded).backend.mark_as_done("task", 1)
+
+
+def test_a_failure_that_is_too_large_is_still_reported(app):
+    """The caller gets an error that names the option."""
+    app.backend.mark_as_failure("task", ValueError("x" * 5 * 2**20))
+    with pytest.raises(Exception, match="max_value_bytes"):
+        app.AsyncResult("task").get(TIMEOUT)
+
+
+def test_a_chord_counts_each_part_once(node, token_url):
+    """The callback gets the results in the header's order, once, and the chord's keys are removed."""
+    app = app_for(token_url)
+    finish_part(app, 2)
+    app.backend.set_chord_size("chord", 3)
+    for index in (2, 0, 0):
+        finish_part(app, index)
+    assert callbacks(app) == []
+    finish_part(app, 1, large := "x" * 3 * 2**20)
+    assert not node.scan("celery/chords/")
+    finish_part(app, 1)
+    assert callbacks(app) == [[0, large, 2]]
+    assert all(each.ttl for _, each in node.scan("celery/chords/", versioned=True))
+
+
+def test_a_chord_survives_the_worker_of_its_last_part(app, monkeypatch):
+    """If the worker dies before it has sent the callback, the repeated task sends it."""
+    app.backend.set_chord_size("chord", 1)
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(app.backend, "_send_callback", lambda *_: sys.exit())
+        finish_part(app, 0)
+    finish_part(app, 0)
+    assert callbacks(app) == [[0]]
+
+
+def test_a_slow_chord_keeps_its_first_parts(node, app):
+    """A new part renews keys that are about to expire."""
+    app.backend.set_chord_size("chord", 3)
+    finish_part(app, 0)
+    for key, _ in node.scan("celery/chords/"):
+        node.expire(key, 1000)
+    finish_part(app, 1)
+    assert all(each.ttl > 86_400 for _, each in node.scan("celery/chords/", versioned=True))
+
+
+@pytest.mark.parametrize("node", [LIMIT], indirect=True)
+def test_unread_results_stop_neither_tasks_nor_chords(node, app, caplog):
+    """They are evicted from a quarter of the dict, with one warning. Parts of chords and saved groups stay."""
+    parts = [app.AsyncResult("part-0"), app.GroupResult("inner", [app.AsyncResult("part-1")])]
+    app.backend.apply_chord(("chord", parts), None)
+    app.backend.set_chord_size("chord", 2)
+    parts[1].save()
+    finish_part(app, 0)
+    for number in range(200):
+        app.backend.mark_as_done(f"task-{number}", "x" * (LIMIT // 100))
+    assert [(each.prefix, each.max_bytes, each.evict) for each in node.quotas()] == [
+        ("celery/results/", LIMIT // 4, True)
+    ]
+    assert parts[0].state == "PENDING" and caplog.text.count("results now last only about") == 1
+    finish_part(app, 1)
+    assert callbacks(app) == [[0, [1]]] and app.GroupResult.restore("inner") == parts[1]
+
+
+def test_who_sets_the_quota(node, url, token_url, caplog):
+    """A token only warns, once. The default keeps a quota that is set, and the URL's `max_bytes` replaces it."""
+    for task in "ab":
+        app_for(token_url).backend.mark_as_done(task, 1)
+    assert caplog.text.count("replidict quota set celery/results/") == 1
+    node.set_quota("celery/results/", 10**6, evict=True)
+    app_for(url).backend.mark_as_done("c", 1)
+    assert node.quotas()[0].max_bytes == 10**6
+    app_for(f"{url}&max_bytes=2MiB").backend.mark_as_done("d", 1)
+    assert node.quotas()[0].max_bytes == 2 * 2**20

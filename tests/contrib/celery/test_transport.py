@@ -1,0 +1,286 @@
+"""The broker, through kombu's connections in this process."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from celery.exceptions import ImproperlyConfigured
+from kombu import Connection, Consumer, Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import EncodeError
+
+from replidict import AccessDenied, HistoryLost, Options, OutcomeUnknown
+from replidict import Queue as JobQueue
+from replidict.api.for_adapters import NewValues, announce
+from replidict.contrib import opened
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.celery import Scheduler, channel
+from replidict.copy import locks
+from replidict.operations import prefetch
+from tests.contrib.celery.shop import TIMEOUT, app_for
+from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
+
+NEWS = Exchange("news", "fanout")
+
+
+@pytest.fixture
+def connection(token_url):
+    with Connection(token_url) as found:
+        yield found
+
+
+class Receiver:
+    def __init__(self, connection, *queues, **options):
+        self.connection, self.messages = connection, []
+        queues = [Queue(each) if isinstance(each, str) else each for each in queues]
+        self.consumer = Consumer(connection, queues, on_message=self.messages.append, **options)
+        self.consumer.consume()
+
+    def next(self):
+        self.connection.drain_events(timeout=TIMEOUT)
+        return self.messages[-1]
+
+    def run_until(self, condition):
+        def turn():
+            with suppress(TimeoutError):
+                self.connection.drain_events(timeout=0)
+            return condition()
+
+        wait_until(turn, "the consumer has got that far")
+
+
+def send(connection, queue, *bodies, **options):
+    for body in bodies:
+        connection.Producer().publish(body, routing_key=queue, **options)
+
+
+def counts(node, queue):
+    return node.queue(f"celery/queues/{queue}/").counts()
+
+
+def waiting_requests(node):
+    return len(copy_of(node).machine.coordination.queues.waiting)
+
+
+def test_queues_share_one_limit_and_take_turns(node, connection):
+    """A backlog in one queue doesn't starve another, and the limit can change at run time."""
+    send(connection, "a", *"aaaaaa")
+    send(connection, "b", *"bbbbbb")
+    receiver = Receiver(connection, "a", "idle", "b", prefetch_count=1)
+    for _ in range(4):
+        receiver.next().ack()
+    assert [each.payload for each in receiver.messages] == [*"abab"]
+    receiver.consumer.qos(prefetch_count=3)
+    receiver.run_until(lambda: len(receiver.messages) == 7)
+    assert counts(node, "a").running + counts(node, "b").running == 3
+
+
+def test_a_busy_worker_passes_on_what_it_has_no_room_for(node, connection):
+    """This happens even while its loop is blocked, and doesn't count as a delivery."""
+    busy = Receiver(connection, "a", "b", prefetch_count=1)
+    busy.run_until(lambda: waiting_requests(node) == 2)
+    send(connection, "a", 1)
+    busy.next()
+    send(connection, "b", 2)
+    with connection.clone() as other:
+        message = Receiver(other, "b").next()
+        assert message.payload == 2 and "redelivered" not in message.delivery_info
+
+
+def test_idle_workers_take_turns(node, connection):
+    """A worker with room for many tasks doesn't get them all while another is idle."""
+    with connection.clone() as other:
+        receivers = [Receiver(each, "a", prefetch_count=8) for each in (connection, other)]
+        for number, receiver in enumerate(receivers, 1):
+            receiver.run_until(lambda number=number: waiting_requests(node) == number)
+        send(connection, "a", 1, 2)
+        assert [each.next().payload for each in receivers] == [1, 2]
+
+
+def test_a_backlog_is_drained_in_batches(node, connection):
+    """Taking and acknowledging a message costs much less than one log entry, and keeps the order."""
+    send(connection, "a", *range(300))
+    before, receiver = node.status().applied_index, Receiver(connection, "a", prefetch_count=32)
+    for _ in range(300):
+        receiver.next().ack()
+    wait_until(lambda: not any(counts(node, "a")), "all are acknowledged")
+    assert [each.payload for each in receiver.messages] == [*range(300)]
+    assert node.status().applied_index - before < 150
+
+
+def test_closing_gives_messages_back(node, connection):
+    """Acknowledgements are sent first, and no message is copied."""
+    send(connection, "a", 1, 2, 3)
+    with connection.clone() as other:
+        receiver = Receiver(other, "a")
+        first, _ = receiver.next(), receiver.next()
+        first.ack()
+    assert [(job.number, job.state) for job in node.queue("celery/queues/a/").scan()] == [
+        (2, "waiting"),
+        (3, "waiting"),
+    ]
+    assert Receiver(connection, "a").next().delivery_info["redelivered"]
+
+
+def test_purging_leaves_what_workers_have(node, connection):
+    """The length of a queue doesn't count those messages either."""
+    send(connection, "a", 1, 2, 3)
+    Receiver(connection, "a", prefetch_count=1).next()
+    own = connection.default_channel
+    assert own.client.llen("a") == own.queue_declare("a", passive=True).message_count == own.queue_purge("a") == 2
+    assert counts(node, "a") == (0, 0, 1, 0)
+
+
+def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection):
+    """Celery then drops the tasks that it holds. A cancelled job doesn't cost it the others."""
+    receiver, copy = Receiver(connection, "a"), copy_of(connection.transport.site.open())
+    receiver.run_until(lambda: waiting_requests(node) == 1)
+    copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
+    send(connection, "a", 1)
+    assert receiver.next().payload == 1
+    node.queue("celery/queues/a/").cancel(1)
+    send(connection, "a", 2)
+    assert receiver.next().payload == 2
+    copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
+    with pytest.raises(connection.connection_errors, match="lost the jobs"):
+        receiver.next()
+
+
+def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
+    """A cache that needs a larger copy replaces the process's dict, but the old one stays open for its consumer."""
+    monkeypatch.setattr(opened, "GRACE", 0.001)
+    with Connection(url) as connection:
+        send(connection, "a", 1)
+        message, old = Receiver(connection, "a").next(), connection.transport.site.open()
+        ReplidictCache(url.replace("ttl=600", "copy=true")).set("key", 1)
+        first = set(opened._replaced)
+        wait_until(lambda: not first & set(opened._replaced), "the old dict's time is over")
+        assert connection.transport.site.open() is not old
+        message.ack()
+    assert not any(counts(node, "a"))
+    wait_until(lambda: not opened._replaced, "the old dict is closed")
+
+
+def test_a_foreign_job_is_set_aside(node, connection):
+    """It would otherwise crash one worker after the other."""
+    for value in ({"a": 1}, "text", "[]", '{"properties": {"body_encoding": "other"}, "body": "x"}'):
+        node.queue("celery/queues/a/").put(value)
+    send(connection, "a", 1)
+    assert Receiver(connection, "a").next().payload == 1
+    wait_until(lambda: counts(node, "a").failed == 4, "they have failed")
+
+
+def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch):
+    """Beyond a number, they wait in the queue."""
+    monkeypatch.setattr(channel, "HELD_MAX", 2)
+    send(connection, "a", *range(5), headers={"eta": (datetime.now(UTC) + timedelta(hours=1)).isoformat()})
+    send(connection, "a", "now")
+    receiver = Receiver(connection, "a")
+    assert [receiver.next().payload for _ in range(3)] == [0, 1, "now"]
+    wait_until(lambda: counts(node, "a").delayed == 3, "the others are delayed")
+
+
+def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, caplog):
+    """It goes on once it has finished some jobs."""
+    monkeypatch.setattr(locks, "REQUESTS_MAX", 2)
+    monkeypatch.setattr(prefetch, "PAUSE", 0.01)
+    send(connection, "a", 1, 2, 3)
+    receiver = Receiver(connection, "a")
+    receiver.run_until(lambda: len(receiver.messages) == 2 and "takes no jobs" in caplog.text)
+    receiver.messages[0].ack()
+    assert receiver.next().payload == 3
+
+
+def test_an_unknown_outcome_does_not_double_a_task_with_an_eta(node, url, monkeypatch):
+    """Celery sends the task again, and the queue recognizes it."""
+
+    def put(*args, **kwargs):
+        monkeypatch.undo()
+        JobQueue.put(*args, **kwargs)
+        raise OutcomeUnknown("no answer")
+
+    monkeypatch.setattr(JobQueue, "put", put)
+    app_for(url).send_task("note", countdown=60)
+    assert counts(node, "celery").waiting == 1
+
+
+def test_broadcasts_leave_nothing_behind(node, connection):
+    """Each listener gets each message. Without a listener, nothing is written."""
+    bodies = [1, 1, "x" * 2**20]
+    with connection.clone() as one, connection.clone() as other:
+        receivers = [Receiver(each, Broadcast("news"), no_ack=True) for each in (one, other)]
+        send(connection, "any", *bodies, exchange="news")
+        assert all([each.next().payload for _ in bodies] == bodies for each in receivers)
+    assert not node and not node.queues()
+    before = node.revision
+    send(connection, "any", 1, exchange=NEWS, declare=[NEWS])
+    assert node.revision == before
+
+
+@pytest.mark.parametrize("open_dict", ["own", "connected-none"], indirect=True)
+def test_a_slow_listener_carries_on(open_dict):
+    """It learns that it has missed broadcasts, and gets the later ones."""
+    with open_dict(options=Options(history_entries=4)) as d, closing(NewValues(d, "news", lambda: None)) as values:
+        for number in range(20):
+            announce(d, "news", number, wait=True)
+        d.barrier()
+        with pytest.raises(HistoryLost):
+            values.take()
+        assert [event.value for event in iter(values.take, None)][-1] == 19
+
+
+def test_a_new_token_is_picked_up(node, connection, tmp_path):
+    """A consumer gets a connection error, after which Celery connects again."""
+    receiver = Receiver(connection, "a")
+    (tmp_path / "token").write_text(node.create_token("new", write="celery/"))
+    node.revoke_token("celery")
+    with pytest.raises(connection.connection_errors, match="revoked"):
+        receiver.next()
+    send(connection, "a", 1, retry=True, retry_policy={"max_retries": 10})
+    with connection.clone() as other:
+        assert Receiver(other, "a").next().payload == 1
+
+
+def test_a_topic_reaches_queues_that_others_have_bound(node, connection):
+    """The sender need not declare the exchange. Deleting the queue removes its binding."""
+    queue = Queue("a/b", Exchange("orders", "topic"), "eu.#")(connection)
+    queue.declare()
+    with connection.clone() as other:
+        for key in ("us.new", "eu.new"):
+            send(other, key, key, exchange="orders")
+    assert queue.get(no_ack=True).payload == "eu.new" and queue.get() is None
+    queue.delete()
+    assert not node and not node.queues()
+
+
+def test_errors_say_what_to_do(connection, token_url):
+    """None of these is retried."""
+    with pytest.raises(EncodeError, match="max_value_bytes"):
+        send(connection, "a", "x" * 5 * 2**20, retry=True)
+    with Connection(f"{token_url}&prefix=other/") as other, pytest.raises(AccessDenied, match="write access to other/"):
+        send(other, "a", 1, retry=True)
+    for url, text in [
+        ("replidict://db-a:7000", "connect=HOST"),
+        (f"{token_url}&colour=red", "colour"),
+        (f"{token_url}&max_bytes=much", "max_bytes"),
+        (f"{token_url};{token_url}&ttl=5", "one broker URL"),
+    ]:
+        with pytest.raises(ImproperlyConfigured, match=text):
+            Connection(url).connect()
+
+
+def test_credentials_are_not_shown():
+    """Celery prints both URLs when a worker starts."""
+    app = app_for("replidict://?connect=db-a:7000,db-b:7000&secret=0123456789abcdef0123456789abcdef")
+    assert app.connection().as_uri() == app.backend.as_uri() == "replidict://?connect=db-a:7000,db-b:7000&secret=**"
+
+
+def test_beat_uses_the_url_of_the_broker(node, url):
+    """Its keys are under the URL's prefix."""
+    scheduler = Scheduler(app_for(f"{url}&prefix=own/&max_bytes=1MiB"))
+    scheduler.tick()
+    assert "own/shop/sender" in node
+    scheduler.close()

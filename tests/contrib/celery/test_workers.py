@@ -1,0 +1,137 @@
+"""Real workers, which know nothing of replidict but the two URLs."""
+
+from __future__ import annotations
+
+import sys
+import time
+from statistics import median
+
+import pytest
+from celery import chord, group
+from celery.exceptions import TaskRevokedError
+
+from replidict import DictFull
+from tests.contrib.celery.shop import TIMEOUT, shop_at
+from tests.support.clusters import wait_until
+from tests.support.serving import curl, ports
+from tests.support.share import is_free
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
+
+
+def run_a_bit_of_everything(shop):
+    note, total = shop.note, shop.total
+    inner = chord([note.si(1), note.si(2)], total.s())
+    results = [
+        chord([inner, note.si(3) | group(total.s(), total.s())], total.s()).delay(),
+        group(note.si(4), note.si(5).set(countdown=0.1)).delay(),
+        shop.app.tasks["third try"].delay(),
+    ]
+    assert [each.get(TIMEOUT) for each in results] == [9, [4, 5], 2]
+    assert shop.runs == dict.fromkeys("12345", 1)
+
+
+@pytest.mark.parametrize("option", ["--pool=threads", "--pool=solo", "--pool=gevent", "--max-tasks-per-child=1"])
+def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
+    """The worker warns once of the missing quota, and only results and its binding stay for long."""
+    with shop_at(tmp_path, token_url, task_acks_late=True) as shop:
+        worker = shop.worker("a", option, "--without-mingle")
+        run_a_bit_of_everything(shop)
+        wait_until(lambda: not len(node.queue("celery/queues/celery/")), "all tasks are acknowledged")
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
+    others = [key for key in node if not key.startswith(("celery/results/", "celery/routes/bindings/"))]
+    assert all(node.ttl(key) < 601 for key in others)
+    assert (tmp_path / "a.log").read_text().count("replidict quota set") == 1
+
+
+def test_one_machine_needs_no_server(tmp_path):
+    """The processes share a directory. A warm shutdown finishes and acknowledges the running task."""
+    with shop_at(tmp_path, f"replidict://{tmp_path}/dict?timeout=60&ttl=600", task_acks_late=True) as shop:
+        worker = shop.worker("a")
+        run_a_bit_of_everything(shop)
+        result = shop.note.delay("last", "gate")
+        wait_until(lambda: "last" in shop.runs, "the task runs")
+        worker.terminate()
+        wait_until(lambda: "Warm shutdown" in (tmp_path / "a.log").read_text(), "the worker stops")
+        shop.open("gate")
+        assert (result.get(TIMEOUT), worker.wait(TIMEOUT), shop.app.control.purge()) == ("last", 0, 0)
+    wait_until(lambda: is_free(tmp_path / "dict"), "the node has ended")
+
+
+def test_control_and_costs(node, url, tmp_path):
+    """Purging, priorities, expiry, revoking, new queues and results that are too large, and a lone task's entries."""
+    with shop_at(tmp_path, url) as shop:
+        note, control = shop.note, shop.app.control
+        note.delay("purged")
+        assert control.purge() == 1
+        expired, revoked = note.apply_async(["expired"], expires=0.001), note.apply_async(["revoked"], queue="other")
+        results = [note.apply_async([priority], priority=priority) for priority in (5, 9, 0)]
+        shop.worker("a", "-c1")
+        assert [each.get(TIMEOUT) for each in results] == [5, 9, 0]
+        control.revoke(revoked.id, reply=True, limit=1, timeout=TIMEOUT)
+        control.add_consumer("other")
+        for result in (expired, revoked):
+            with pytest.raises(TaskRevokedError):
+                result.get(TIMEOUT)
+        assert list(shop.runs) == ["0", "5", "9"]
+        assert not node.scan("celery/routes/listeners/celeryev/"), "gossip is off"
+
+        entries = []
+        for _ in range(9):
+            before = node.status().applied_index
+            shop.total.delay(1).get(TIMEOUT)
+            wait_until(lambda: not len(node.queue("celery/queues/celery/")), "the task is acknowledged")
+            entries.append(node.status().applied_index - before)
+        assert median(entries) <= 5  # the cluster's clock adds an entry now and then
+
+        large = shop.app.tasks["text"].si(5 * 2**20)
+        for canvas in (large, large | shop.total.s(), chord([large.clone(), note.si(1)], shop.total.s())):
+            with pytest.raises(Exception, match="max_value_bytes"):
+                canvas.delay().get(TIMEOUT)
+
+
+def test_a_later_worker_learns_of_revocations(url, tmp_path):
+    """It greets the others when it starts. With `worker_disable_prefetch`, a busy worker has left it the next task."""
+    with shop_at(tmp_path, url, worker_disable_prefetch=True) as shop:
+        shop.worker("a", "-c1", "--without-mingle")
+        shop.app.control.revoke("task", reply=True, limit=1, timeout=TIMEOUT)
+        shop.note.delay("long", "gate")
+        result = shop.note.delay("next")
+        wait_until(lambda: "long" in shop.runs, "the first worker is busy")
+
+        def has_learned(name):
+            shop.worker(name, "--pool=solo")
+            return shop.ask(name, "revoked") == ["task"]
+
+        assert any(map(has_learned, "bcde"))  # Celery waits only one second for an answer
+        assert result.get(TIMEOUT) == "next"
+
+
+def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
+    """It learns of them from the worker's events."""
+    monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
+    with shop_at(tmp_path, token_url) as shop:
+        [port] = ports(1)
+        shop.start("flower", "flower", "--address=127.0.0.1", f"--port={port}")
+        wait_until(lambda: node.scan("celery/routes/listeners/celeryev/"), "Flower listens")
+        shop.worker("a", "-E", "--without-mingle")
+        task = shop.note.delay(1).id
+
+        def is_listed():
+            time.sleep(0.1)
+            return task in curl(f"http://127.0.0.1:{port}/api/tasks?state=SUCCESS")
+
+        wait_until(is_listed, "Flower lists the task")
+
+
+@pytest.mark.parametrize("node", [2**20], indirect=True)
+def test_a_worker_starts_on_a_full_dict(node, url, tmp_path):
+    """It drains the backlog that has filled the dict, and then answers control commands."""
+    with shop_at(tmp_path, url, task_ignore_result=True) as shop:
+        for write in (lambda _: shop.total.delay("x" * 50_000), lambda key: node.set(key, "")):
+            with pytest.raises(DictFull):
+                for number in range(10_000):
+                    write(number)
+        shop.worker("a")
+        wait_until(lambda: not len(node.queue("celery/queues/celery/")), "the queue is empty")
