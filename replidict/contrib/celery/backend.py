@@ -172,7 +172,9 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     @override
     def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **kwargs: Any) -> Any:
-        result._maybe_set_cache(self.wait_for(result.id, **kwargs))
+        meta = result._maybe_set_cache(self.wait_for(result.id, **kwargs))
+        if meta["status"] in states.PROPAGATE_STATES and (on_interval := kwargs.get("on_interval")):
+            on_interval()  # raises the error of the parent that has caused this one, as with Redis
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     @override

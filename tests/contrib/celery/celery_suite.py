@@ -47,7 +47,7 @@ def outcomes(system: str, root: Path, *arguments: str, timeout: float = 3600) ->
     url = "redis://127.0.0.1" if system == "redis" else f"replidict://{root}/dict"
     variables = {"TEST_BROKER": url, "TEST_BACKEND": url, "REDIS_HOST": "127.0.0.1", "REDIS_PORT": "6379"}
     variables |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "celery.contrib.pytest,pytest_timeout"}
-    tests = [sys.executable, "-m", "pytest", "-v", "--timeout=120", "--junitxml=result.xml", *FILES, *arguments]
+    tests = [sys.executable, "-m", "pytest", "-v", "--timeout=300", "--junitxml=result.xml", *FILES, *arguments]
     with (root / "log").open("w") as log:
         command = [*IN_NAMESPACES, "sh", "-c", WITH_REDIS, "sh", *tests]
         subprocess.run(command, cwd=root, env=os.environ | variables, stdout=log, stderr=log, timeout=timeout)

@@ -82,6 +82,19 @@ def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
         app_for(embedded).backend.mark_as_done("task", 1)
 
 
+def test_get_raises_the_error_of_the_failed_part(app):
+    """As with Redis, that comes before the callback's own `ChordError`."""
+
+    def fail(meta):
+        if meta["status"] == "STARTED":
+            app.backend.mark_as_failure("part", KeyError())
+            app.backend.mark_as_failure("callback", exceptions.ChordError())
+
+    app.backend.mark_as_started("callback")
+    with pytest.raises(KeyError):
+        app.AsyncResult("callback", parent=app.AsyncResult("part")).get(TIMEOUT, interval=3600, on_message=fail)
+
+
 def test_a_failure_that_is_too_large_is_still_reported(app):
     """The caller gets an error that names the option."""
     app.backend.mark_as_failure("task", ValueError("x" * 5 * 2**20))
