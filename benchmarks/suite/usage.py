@@ -27,7 +27,7 @@ def measure(settings: Settings) -> Measured:
                     figures["otherwise ms"] = leader.call("end_new_keys", after=min(seconds, 5.0))["longest write ms"]
                     yield Row("replidict", {"groups": groups, "called by": where}, figures)
     yield Note(f"{keys:,} keys. One thread on the leader adds and deletes a key in turn, without a pause")
-    yield Note("CPU: the most that the leader's process computed during one write. Other load hardly affects this")
+    yield Note("CPU: the most that the leader's process computed during one write, including while that waited")
     yield Note("otherwise: the longest write in up to five seconds without `usage`")
 
 

@@ -17,7 +17,7 @@ from replidict.status import Usage
 FEW_KEYS = 1000
 """So many keys can be counted on an event loop."""
 
-KEYS_PER_SECOND = 20_000
+KEYS_PER_SECOND = 10_000
 """How fast even a busy node counts. By default, the caller allows for that, on top of the dict's timeout."""
 
 
