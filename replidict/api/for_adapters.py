@@ -291,7 +291,7 @@ def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[
 
 
 def prefetcher_of(
-    d: ReplicatedDict[str, Any], ttl: float, room: Callable[[], int], wake: Callable[[], object]
+    d: ReplicatedDict[str, Any], ttl: float, room: Callable[[int], int], wake: Callable[[], object]
 ) -> Prefetcher:
     """Return a new `Prefetcher` for the queues of a whole dict."""
     return Prefetcher(d._core.copy, d._core.codec, d._core.timeout, ttl, room, wake)

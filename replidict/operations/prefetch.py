@@ -73,8 +73,8 @@ class Prefetched:
 class Prefetcher:
     """Takes jobs for one consumer. Thread-safe. Only `subscribe`, `take_now` and `close` wait for the cluster.
 
-    `room` returns how many more jobs the caller can take. `wake` is called when `take` may have a job or an error. Any
-    thread may call these two, and they must not block.
+    `room` gets the number of jobs that the caller has, and returns how many more it can take. `wake` is called when
+    `take` may have a job or an error. Any thread may call these two, and they must not block.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Prefetcher:
         codec: ValueCodec,
         timeout: float,
         ttl: float,
-        room: Callable[[], int],
+        room: Callable[[int], int],
         wake: Callable[[], object],
     ) -> None:
         self._copy, self._codec, self._timeout = copy, codec, timeout
@@ -130,7 +130,7 @@ class Prefetcher:
                     self._send()
                 else:
                     self._send_soon()
-            return self._error is not None or (bool(self._ready) and self._room() > 0)
+            return self._error is not None or (bool(self._ready) and self._room(len(self._taken)) > 0)
 
     def take(self) -> Prefetched | None:
         """Return the next job that has arrived, if there is room for it.
@@ -141,7 +141,7 @@ class Prefetcher:
             self._collect()
             if (error := self._copy.failure or self._error) is not None:
                 raise_copy(error)
-            while self._ready and self._room() > 0:
+            while self._ready and self._room(len(self._taken)) > 0:
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
                 if request.state is HELD:
@@ -276,7 +276,7 @@ class Prefetcher:
         return [queue for queue in self._queues.values() if queue.last is None]
 
     def _free(self) -> int:
-        return self._room() - len(self._ready) - len(self._asked)
+        return self._room(len(self._taken)) - len(self._ready) - len(self._asked)
 
     def _send_soon(self) -> None:
         if not self._has_work.is_set():
@@ -289,7 +289,7 @@ class Prefetcher:
             self._has_work.clear()
             with self._lock:
                 self._collect()
-                while self._ready and len(self._ready) > self._room():  # rule 2
+                while self._ready and len(self._ready) > self._room(len(self._taken)):  # rule 2
                     self._ended.append(self._ready.pop())
                 self._send()
 

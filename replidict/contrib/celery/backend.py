@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Any, TypeAlias
@@ -17,7 +18,7 @@ from kombu.utils.encoding import bytes_to_str
 from typing_extensions import override
 
 from replidict import DictFull, ReplidictError
-from replidict.api.for_adapters import BlindWrite
+from replidict.api.for_adapters import BlindWrite, Lookup
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
@@ -34,6 +35,8 @@ STRAY_LIFETIME = 300.0
 
 COMBINED_MAX = 64 * 1024
 """A part of a chord up to this size is written together with its task's result. Two large values exceed a command."""
+
+_read_ahead: ContextVar[dict[str, Any]] = ContextVar("replidict.celery.read_ahead")
 
 
 class ReplidictBackend(KeyValueStoreBackend):
@@ -73,6 +76,8 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     @override
     def get(self, key: str) -> Any:
+        if key in (values := _read_ahead.get({})):
+            return values.pop(key)
         return self._site.call(lambda d: d.get(key, linearizable=True))
 
     @override
@@ -172,10 +177,27 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     @override
     def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **kwargs: Any) -> Any:
+        if result.parent is not None and (check := kwargs.get("on_interval")):
+            kwargs["on_interval"] = partial(self._check_parents, result, check)
         meta = result._maybe_set_cache(self.wait_for(result.id, **kwargs))
         if meta["status"] in states.PROPAGATE_STATES and (on_interval := kwargs.get("on_interval")):
             on_interval()  # raises the error of the parent that has caused this one, as with Redis
         return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def _check_parents(self, result: Any, check: Callable[[], object]) -> None:
+        """Run Celery's check for failed parents with one read, instead of one for each part of a chord."""
+        keys = [
+            self.get_key_for_task(each.id)
+            for parent in result._parents()
+            for each in _leaves(parent)
+            if not each._cache
+        ]
+        found = self._site.call(lambda d: Lookup(d, True, None).keys(keys))
+        token = _read_ahead.set({key: found[key].value() if key in found else None for key in keys})
+        try:
+            check()
+        finally:
+            _read_ahead.reset(token)
 
     @override
     def iter_native(self, result: Any, **kwargs: Any) -> Iterator[tuple[str, Any]]:

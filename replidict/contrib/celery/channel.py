@@ -223,15 +223,15 @@ class ReplidictChannel(virtual.Channel):
     def _started(self) -> Prefetcher:
         if self._prefetcher is None:
             d = self._lasting_dict()
-            self._room()  # creates `qos`, before another thread can
+            self._room(0)  # creates `qos`, before another thread can
             self._prefetcher = prefetcher_of(d, self._site.ttl, self._room, self._wake)
             self._held_max = HELD_MAX if has_token(d) else sys.maxsize
         return self._prefetcher
 
-    def _room(self) -> int:
+    def _room(self, held: int) -> int:
         if "can_consume" in vars(self.qos):  # replaced by Celery for `worker_disable_prefetch`
             return int(self.qos.can_consume())
-        return max(int(self.qos.prefetch_count) - len(self._jobs), 0) if self.qos.prefetch_count else BATCH_MAX
+        return max(int(self.qos.prefetch_count) - held, 0) if self.qos.prefetch_count else BATCH_MAX
 
     @override
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any) -> None:

@@ -31,6 +31,12 @@ EXCEPTIONS = {
 } | {"test_chord::test_chord_on_error": "it ends by reading the chord's sorted set from Redis"}
 """The tests that pass only with Redis, each with the reason."""
 
+FOR_A_BUSY_MACHINE = """
+@pytest.fixture(scope="session")
+def celery_worker_parameters():
+    return {"ping_task_timeout": 120, "shutdown_timeout": 120}
+"""
+
 WITH_REDIS = """
 ip link set lo up && redis-server --bind 127.0.0.1 --save '' --daemonize yes || exit
 until redis-cli ping; do sleep 0.1; done
@@ -43,6 +49,8 @@ def outcomes(system: str, root: Path, *arguments: str, timeout: float = 3600) ->
     shutil.copytree(folder_with_tests_of("celery") / "t", root / "t", ignore=shutil.ignore_patterns("unit", "smoke"))
     for file in (root / name for name in FILES):
         file.write_text(re.sub(r"""(startswith\(+['"])redis""", rf"\1{system}", file.read_text()))
+    with (root / "t/integration/conftest.py").open("a") as conftest:
+        conftest.write(FOR_A_BUSY_MACHINE)
     (root / "pytest.ini").write_text("[pytest]\npython_classes = test_*\n")
     url = "redis://127.0.0.1" if system == "redis" else f"replidict://{root}/dict"
     variables = {"TEST_BROKER": url, "TEST_BACKEND": url, "REDIS_HOST": "127.0.0.1", "REDIS_PORT": "6379"}

@@ -27,7 +27,7 @@ def nodes(tmp_path):
         yield found
 
 
-def shop_on(nodes, root, options=""):
+def shop_on(nodes, root, options):
     url = f"replidict://?connect={','.join(node.address for node in nodes)}{options}"
     return shop_at(root, url, task_acks_late=True)
 
@@ -66,7 +66,7 @@ def test_the_tasks_of_a_killed_worker_run_again(nodes, tmp_path):
 def test_workers_carry_on_after_an_outage(nodes, tmp_path):
     """The outage outlasts their leases. No task is lost, and none that is due later runs twice."""
     pools = ["prefork", "gevent"]
-    with shop_on(nodes, tmp_path) as shop:
+    with shop_on(nodes, tmp_path, "" if OUTAGE else "&timeout=60") as shop:
         for pool in pools:
             shop.worker(pool, f"--pool={pool}", f"-Qcelery,{pool}", "--without-mingle")
         later = [shop.note.apply_async([pool], queue=pool, countdown=OUTAGE + 35) for pool in pools]

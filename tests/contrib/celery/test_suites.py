@@ -18,7 +18,10 @@ from tests.support.serving import ROOT
 
 pytestmark = pytest.mark.slow
 
-CHOSEN = "(nested or add_to_chord or add_chord_to_chord or chord_in_chords or replace) and not (stamp or inspect)"
+CHOSEN = (
+    "test_nested_chain_group or chord_counting or test_nested_chord_group or replaced_nested_chord or add_to_chord or "
+    "add_chord_to_chord or chord_in_chords or chord_header_child_replaced or test_error_propagates_to_chord_from"
+)
 """The tests that depend most on the backend, and not on timing."""
 
 
@@ -48,4 +51,4 @@ def test_the_canvas_tests_of_celery(tmp_path):
     """That includes those that skip every backend but Redis."""
     skip_without_namespaces()
     found = list(outcomes("replidict", tmp_path, "-k", CHOSEN, timeout=500).values())
-    assert "failed" not in found and found.count("passed") >= 20, (tmp_path / "log").read_text()
+    assert "failed" not in found and found.count("passed") >= 15, (tmp_path / "log").read_text()

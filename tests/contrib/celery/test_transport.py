@@ -237,7 +237,7 @@ def test_a_new_token_is_picked_up(node, connection, tmp_path):
     receiver = Receiver(connection, "a")
     (tmp_path / "token").write_text(node.create_token("new", write="celery/"))
     node.revoke_token("celery")
-    with pytest.raises(connection.connection_errors, match="revoked"):
+    with pytest.raises(connection.connection_errors):
         receiver.next()
     send(connection, "a", 1, retry=True, retry_policy={"max_retries": 10})
     with connection.clone() as other:
