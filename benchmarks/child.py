@@ -147,6 +147,15 @@ class Jobs:
         self._usage = store.dict.usage(prefix)  # kept, because freeing it is not part of the call
         return perf_counter() - start
 
+    def quota_seconds(self, *, prefix: str, max_bytes: int) -> float:
+        """Set the only quota, and return how long it takes until enough keys are evicted."""
+        store: Any = self._store
+        start = perf_counter()
+        store.dict.set_quota(prefix, max_bytes, evict=True, timeout=120)
+        while store.dict.quotas(timeout=120)[0].used_bytes > max_bytes:
+            threading.Event().wait(0.05)
+        return perf_counter() - start
+
     def begin_new_keys(self) -> None:
         """Add and delete a key in another thread, until `end_new_keys`. Unlike overwriting, that disturbs a scan."""
         store: Any = self._store
@@ -158,9 +167,9 @@ class Jobs:
             while self._is_writing:
                 start, cpu = perf_counter(), process_time()
                 if "users/new" in store.dict:
-                    del store.dict["users/new"]
+                    store.dict.delete("users/new", timeout=120)
                 else:
-                    store.dict["users/new"] = b""
+                    store.dict.set("users/new", b"", timeout=120)
                 longest = max(longest, perf_counter() - start)
                 most_cpu = max(most_cpu, process_time() - cpu)
             return {"longest write ms": longest * 1e3, "CPU ms": most_cpu * 1e3}

@@ -9,6 +9,6 @@ from benchmarks.suite.benchmark import Benchmark
 NAMES = (
     "writes reads failover busy flask connect copies sessions restart snapshot catchup large share transactions "
     "futures aio locks watch prefixes values bulk anatomy durability history modes idle floors absence join shrink five"
-    " usage costs"
+    " usage quotas costs"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())
