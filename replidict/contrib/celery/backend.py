@@ -9,7 +9,7 @@ from functools import partial
 from math import inf
 from typing import Any, TypeAlias
 
-from celery import current_app, signals, states
+from celery import current_app, current_task, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
@@ -30,12 +30,10 @@ Meta: TypeAlias = dict[str, Any]
 CHORD_LIFETIME = 24 * 3600.0
 """An unfinished chord waits at least this many seconds for its next part, unless `result_chord_expires` is set."""
 
-STRAY_LIFETIME = 300.0
-"""Celery also sets a size for a group within a header, whose tasks count for the outer chord. It expires sooner."""
-
 COMBINED_MAX = 64 * 1024
 """A part of a chord up to this size is written together with its task's result. Two large values exceed a command."""
 
+_unsized: dict[str, bool] = {}  # the chords whose headers this process is sending
 _read_ahead: ContextVar[dict[str, Any]] = ContextVar("replidict.celery.read_ahead")
 
 
@@ -52,7 +50,6 @@ class ReplidictBackend(KeyValueStoreBackend):
         self.task_keyprefix = self._site.folder("results")
         self.group_keyprefix = self._site.folder("groups")
         self._failure_expires = app.conf.get("result_failure_expires")
-        self._unsized: dict[str, bool] = {}  # the chords whose headers are being sent
         self._unfinished: dict[str, int] = {}  # the key and revision of the last write, unless it was a success
 
     @override
@@ -226,15 +223,21 @@ class ReplidictBackend(KeyValueStoreBackend):
     @override
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         group_id, results = header_result_args[:2]
-        self._unsized[group_id] = True
+        _unsized[group_id] = True
         is_lazy = type(results) not in (list, tuple)  # a generator must run only as its tasks are sent
         if not is_lazy and any(isinstance(each, GroupResult) for each in results):
             self._chord(group_id).set_shape(_shape_of(results))
 
     @override
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        is_header = self._unsized.pop(group_id, False)
-        (self._chord(group_id) if is_header else Chord(self._site, group_id, STRAY_LIFETIME)).set_size(chord_size)
+        """Celery also calls this for a group at the end of a chain in the header. Celery 5.6 then gives the chord's
+        id with that group's size, which would finish the chord too early."""
+        chord = self._chord(group_id)
+        if not _unsized.pop(group_id, False):
+            present = chord.size()
+            if (present is None and current_task) or (present or 0) >= chord_size:
+                return
+        chord.set_size(chord_size)
 
     @override
     def add_to_chord(self, chord_id: str, result: Any) -> None:

@@ -30,6 +30,10 @@ class Chord:
         )
         self._ttl = 2 * lifetime if lifetime else None
 
+    def size(self) -> int | None:
+        """Return the number of parts, or None if it is not known yet."""
+        return self._site.call(lambda d: d.get(self._size, linearizable=True))
+
     def set_size(self, size: int) -> None:
         """Record how many parts there are. Celery does that just before it sends the last one."""
         self._change({self._size: (size, self._ttl)}, 0)

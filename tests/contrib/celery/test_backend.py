@@ -107,6 +107,7 @@ def test_a_chord_counts_each_part_once(node, token_url):
     app = app_for(token_url)
     finish_part(app, 2)
     app.backend.set_chord_size("chord", 3)
+    app.backend.set_chord_size("chord", 2)  # as Celery 5.6 does for a nested group
     for index in (2, 0, 0):
         finish_part(app, index)
     assert callbacks(app) == []

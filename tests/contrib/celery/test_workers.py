@@ -33,7 +33,7 @@ def run_a_bit_of_everything(shop):
 
 @pytest.mark.parametrize("option", ["--pool=threads", "--pool=solo", "--pool=gevent", "--max-tasks-per-child=1"])
 def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
-    """The worker warns once of the missing quota, and only results and its binding stay for long."""
+    """The worker warns once of the missing quota, and only results and its binding stay."""
     with shop_at(tmp_path, token_url, task_acks_late=True) as shop:
         worker = shop.worker("a", option, "--without-mingle")
         run_a_bit_of_everything(shop)
@@ -41,7 +41,7 @@ def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
         worker.terminate()
         assert worker.wait(TIMEOUT) == 0
     others = [key for key in node if not key.startswith(("celery/results/", "celery/routes/bindings/"))]
-    assert all(node.ttl(key) < 601 for key in others)
+    assert others == []
     assert (tmp_path / "a.log").read_text().count("replidict quota set") == 1
 
 
