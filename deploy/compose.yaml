@@ -12,7 +12,7 @@ x-node: &node
   healthcheck:
     test: [CMD, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8001/readyz', timeout=5)"]
     interval: 10s
-    start_period: 30s # to finish requests, hand over the leadership, and upload the last writes
+    start_period: 30s
 
 services:
   secrets:

@@ -149,7 +149,7 @@ class Options:
 
     archive_retain: float = 7 * 86400.0
     """With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never the newest
-    snapshot and its log."""
+    snapshot and its log. So a deleted value can stay a day longer, or until the next write if the dict is idle."""
 
     max_feature_level: int | None = None
     """The feature level above which the cluster doesn't rise while this node is a member. With 5, every node can be

@@ -147,7 +147,8 @@ class Status:
     about 0 unless other threads of the program are computing."""
 
     disk_wait: float = 0.0
-    """How long this node's recent writes to its disk took, including the sync, in seconds."""
+    """How long this node's recent writes to its disk took, including the sync, in seconds. This is the median of the
+    last seven commits, and includes one wait for the GIL."""
 
     leader_priority: int = 1
     """The `leader_priority` with which this node was opened."""

@@ -133,9 +133,7 @@ class Job(BaseJob[V]):
 
     `lost` is a `threading.Event`, so `lost.wait()` would block the event loop. Use `await job.wait_lost()` instead.
 
-    `job.lost` is a `threading.Event`. You can check `job.lost.is_set()`, but `job.lost.wait()` would block the event
-    loop, so use `await job.wait_lost()`. If you forget to await `job.give_back()` or `job.fail()`, the end of the job's
-    `async with` block carries the call out.
+    If you forget to await `give_back` or `fail`, the end of the job's `async with` block carries the call out.
     """
 
     _unawaited: Callable[[Waiter], Steps[None]] | None = None

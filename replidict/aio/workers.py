@@ -47,7 +47,8 @@ class Worker(BaseWorker):
 
         Jobs that are still running then are given back without using up an attempt, their `job.lost` is set, and their
         handlers are cancelled. The handlers get the dict's timeout to clean up. Cancelling this call ends the grace
-        period.
+        period. Work in `asyncio.to_thread` can't be cancelled, and delays the exit of the process, so let it check
+        `job.lost.is_set()`.
 
         Idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the background.
         """

@@ -141,7 +141,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         secret: A secret of at least 8 bytes that all nodes share. It authenticates and encrypts the connections. To
             change it without downtime, give a list: the node uses the first secret, and accepts all of them.
         insecure: Whether the node may listen at a non-loopback address even if neither `tls` nor `secret` is given.
-        codec: Encodes and decodes values, but not keys. It must be deterministic, and the same on every node.
+        codec: Encodes and decodes values, but not keys. It must be thread-safe, and the same in every program.
         share: Whether to share one node among all processes on this machine that open the directory with `share=True`.
             The node runs in a process of its own, which is started by the first process that opens the directory.
         copy: Which keys this process keeps in memory: True for all, False for none, or one or more prefixes. Other
@@ -2363,7 +2363,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Transfer leadership to another voter (Raft thesis, 3.10). Works on any node.
 
         Args:
-            to: "host:port" of the voter, or None for the voter with the most up-to-date log.
+            to: "host:port" of the voter, or None for an up-to-date voter with the highest `leader_priority`.
             timeout: Seconds to wait, or None for the dict's timeout.
 
         Raises:

@@ -1,9 +1,6 @@
 """Brings a cluster's part of an archive up to date, and keeps it small.
 
-An idle cluster uploads nothing, and a busy one about 9,000 small files a day. Every 60 of them are uploaded again as
-one, so a week has about a thousand files, which is one listing on S3. Each member needs room on its own disk for one
-more snapshot. A full archive is still pruned. A deleted value can stay a day longer than `archive_retain`, or until the
-next write if the dict is idle.
+Every 60 small segments are uploaded again as one, so a week has about a thousand files, which is one listing on S3.
 
 Rules:
 

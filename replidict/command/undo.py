@@ -71,6 +71,7 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
 
     ARCHIVE is a node's directory, or what the nodes were given as --archive, which also reaches back across a restore.
     With --prefix, the keys are listed instead of the values. Exits with status 1 if there is no change to list.
+    To see the values of a custom codec, use `Archive` in Python.
     """
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or --prefix. For all keys, give --prefix ''")

@@ -126,12 +126,13 @@ def without_label(data: bytes) -> bytes:
 class Codec(Protocol):
     """Converts values to bytes and back.
 
-    Every node of a cluster must use the same codec, and its results must depend only on the arguments. Reading a value
-    that was written with a different codec raises `DecodingError`. To recognize the format, the dict also asks the
-    codec to encode and decode a small value of its own, such as 7. The codec may refuse it with any exception.
+    Every program must use the same codec, and both methods must be thread-safe. Reading a value that was written with a
+    different codec raises `DecodingError`. To recognize the format, the dict asks the codec to encode and decode a
+    small sample, such as 7. The codec may refuse it with any exception.
 
-    This label adds 9 to 74 bytes to a value, which don't count towards `max_value_bytes`. A mix-up between two custom
-    codecs is not detected if they encode the sample alike, or if one refuses it or has random output.
+    Each value is labelled with the encoded sample. That adds 9 to 74 bytes, which don't count towards
+    `max_value_bytes`. A mix-up between two custom codecs is not detected if they encode the sample alike, or if one
+    refuses it or has random output, as with encryption.
 
     Example:
         >>> import json

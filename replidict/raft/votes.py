@@ -7,6 +7,7 @@ Rules:
 2. A voter is *lost* if it has been in trouble for `replace_after` and is not well now, or if it was closed.
 3. A lost voter is demoted when a standby is ready, and that standby is promoted afterwards. In the other order, the
    majority would grow, and depend on the standby. Surplus voters are demoted when they are lost, and not before.
+   The price of this order is a moment with one voter fewer, in which the lost one could not help if it came back.
 4. The successor of a running voter is promoted first, so that the cluster can lose a voter at every step.
 5. A voter that is closing gets a successor. A standby that is closing, or not up to date, is never promoted.
 6. The votes are spread over the zones, and then go to the highest priorities. Ties are broken by node id, which is
