@@ -126,7 +126,17 @@ def use_patroni(url):
         assert dcs.get_cluster().leader.name == "a" and dcs.watch(None, 60) and dcs.delete_cluster()
 
 
+def use_celery_broker(url):
+    with (
+        Celery("shop", broker=url, backend=url, fixups=[], set_as_current=False) as app,
+        app.connection() as connection,
+    ):
+        result = app.send_task("task", connection=connection)
+        assert result.state == "PENDING" and app.control.purge(connection) == 1
+
+
 ADAPTERS = {
+    "Celery": use_celery_broker,
     "Django": use_django,
     "APScheduler": use_apscheduler,
     "Celery beat": use_celery,
