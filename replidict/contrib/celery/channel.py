@@ -185,7 +185,7 @@ class ReplidictChannel(virtual.Channel):
     @override
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **kwargs: Any) -> None:
         properties = message["properties"]
-        encoding = "utf-8" if isinstance(message["body"], str) else "base64"
+        encoding = None if isinstance(message["body"], str) else "base64"
         message["body"], properties["body_encoding"] = self.encode_body(message["body"], encoding)
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         if not exchange:
@@ -360,7 +360,7 @@ def _parse(text: str) -> Payload:
     payload: Payload = json.loads(text)
     payload["properties"]["delivery_tag"] = uuid.uuid4().hex
     payload["properties"].setdefault("delivery_info", {})
-    if (encoding := payload["properties"].get("body_encoding")) not in (None, "utf-8", "base64"):
+    if (encoding := payload["properties"].get("body_encoding")) not in (None, "base64"):
         raise ValueError(f"unknown body_encoding {encoding!r}")
     return payload
 
