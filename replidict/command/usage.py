@@ -40,20 +40,21 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
             found = d.usage(prefix)
         for warning in unreadable:
             click.echo(f"Warning: {printable(str(warning.message))}", err=True)
-        quotas = {each.prefix: each for each in fullest_quotas(d, timeout)}
+        quotas = fullest_quotas(d, timeout)
         if d.status().leader is None:
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
     if as_json:
         print_json({"usage": [*map(asdict, found)]})
         return
     total = sum(each.used_bytes for each in found)
+    partial = prefix if len(found) > 1 else None  # this row lacks the keys of the other rows
     rows = [
         (
-            shortened(shown(each.prefix, not each.prefix), 80),
+            _named(each.prefix) + (" (other keys)" if each.prefix == partial else ""),
             each.keys,
             size(each.used_bytes),
             f"{each.used_bytes / total:.0%}",
-            _limit(quotas.get(each.prefix)),
+            _limit(quotas, each.prefix, is_whole=each.prefix != partial),
         )
         for each in found[:ROWS_MAX]
     ]
@@ -63,8 +64,19 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
         click.echo(f"and {len(rest):,} more, with {counted(keys)} and {size(used)}: --json lists them all")
 
 
-def _limit(quota: Quota | None) -> str | None:
-    return None if quota is None else size(quota.max_bytes) + (", evicts" if quota.evict else "")
+def _named(prefix: str) -> str:
+    return shortened(shown(prefix, not prefix or " " in prefix), 80)
+
+
+def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
+    """Describe the quota of a row. One that also covers other keys is only named, because its size would mislead."""
+    covering = [each for each in quotas if prefix.startswith(each.prefix)]
+    if not covering:
+        return "-"
+    quota = max(covering, key=lambda each: len(each.prefix))
+    if quota.prefix != prefix or not is_whole:
+        return f"under {_named(quota.prefix)}"
+    return size(quota.max_bytes) + (", evicts" if quota.evict else "")
 
 
 @click.command()
@@ -75,6 +87,7 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
 
     These are the connected and attached programs of all members, with the busiest writer first. Reads and writes count
     from when a program came to its node. Reads from a program's own copy never reach the node, so they don't count.
+    Each key of an update or transaction is one write, even if it is refused. Locks and lease renewals don't count.
 
     If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
     secret or a certificate.

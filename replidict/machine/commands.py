@@ -1130,6 +1130,15 @@ Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 "ErrorName: message"."""
 
 
+def count_writes(operation: Part) -> int:
+    """Return how many writes an operation stands for: one per key of an update or transaction, and none for upkeep."""
+    while isinstance(operation, _Wrapper):
+        operation = operation.operation
+    if isinstance(operation, Update):
+        return len(operation.items)
+    return len(operation.writes) if isinstance(operation, Transact) else operation.traits.is_write
+
+
 def parts_of(operation: Part) -> Iterator[Part]:
     """Yield an operation, and all operations that it contains."""
     yield operation

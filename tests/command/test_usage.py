@@ -32,6 +32,35 @@ def test_usage_shows_the_largest_prefixes_as_text(tmp_path):
         assert row == {"prefix": "100/", "keys": 1, "used_bytes": 268}
 
 
+def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
+    """A row may be only a part of what its name or its quota stands for."""
+    with cluster(tmp_path, 1) as [node]:
+        node.update({"cache/pages/1": bytes(9000), "cache/version": 1, "user:1": 1})
+        node.set_quota("cache/", 2**20, evict=True)
+        node.set_quota("", 2**21)
+
+        def rows(prefix):
+            return [re.split("  +", line)[::4] for line in out(node, "usage", prefix).splitlines()[1:]]
+
+        assert rows("") == [["cache/", "1.0 MiB, evicts"], ["'' (other keys)", "under ''"]]
+        assert rows("cache/") == [["cache/pages/", "under cache/"], ["cache/ (other keys)", "under cache/"]]
+        assert rows("cache/pages/") == [["cache/pages/", "under cache/"]]
+
+
+def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
+    """So a program that fills the dict in bulk comes before one that has only held a lock for a long time."""
+    with (
+        cluster(tmp_path, 1) as [node],
+        ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d,
+        d.lock("name"),
+    ):
+        d.update(dict.fromkeys(range(100)))
+        d.set("timed", 1, ttl=600)
+        d.queue("jobs/").put("job")
+        del d[0]
+        assert [each["writes"] for each in json.loads(out(node, "clients", "--json"))["clients"]] == [103]
+
+
 def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
     """Each has its credentials and its counts. A member that is down is named."""
     with cluster(tmp_path, secret=[NEW, OLD]) as nodes, ExitStack() as stack:

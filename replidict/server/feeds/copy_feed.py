@@ -292,7 +292,7 @@ class CopyFeed(ABC, Generic[Served]):
             self._on_batch(process, decoded)
             if (batch := (decoded.session, decoded.sequence)) > process.counted:
                 process.counted = batch
-                process.writes += len(decoded.operations)
+                process.writes += sum(map(cmd.count_writes, decoded.operations))
         accepted = command if process.feed is None else process.feed.accept(decoded, command)
         if accepted is not None and len(process.commands) < COMMANDS_MAX:
             process.commands.append(accepted)
