@@ -69,7 +69,8 @@ def _limited(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
 def _quota_metrics(quotas: list[Quota]) -> Iterable[Metric]:
     """Yield the totals of all quotas, and the figures of the first ones."""
     yield GaugeMetricFamily("replidict_quotas", "Quotas that are set", len(quotas))
-    yield CounterMetricFamily("replidict_evicted", "Keys evicted by all quotas", sum(each.evicted for each in quotas))
+    evicted = sum(each.evicted for each in quotas)  # not a counter, because it drops when a quota is removed
+    yield GaugeMetricFamily("replidict_evicted_keys", "Keys evicted by the quotas that are set", evicted)
     for kind, field, meaning in (
         (GaugeMetricFamily, "used_bytes", "Size of the keys that count towards each quota"),
         (GaugeMetricFamily, "max_bytes", "Limit of each quota"),
@@ -85,7 +86,7 @@ class Collector(registry.Collector):
     """Exports `ReplicatedDict.status()`, the quotas and the counts of all queues. Each scrape reads them anew.
 
     The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`. Only the
-    200 fullest quotas have their own label, but `replidict_evicted_total` covers all quotas.
+    200 fullest quotas have their own label, but `replidict_evicted_keys` covers all quotas.
 
     With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
     counts that the previous scrape has asked for.

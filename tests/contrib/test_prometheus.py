@@ -114,4 +114,19 @@ def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
     assert found["replidict_quota_used_bytes"] == [(strict, 873), (cache, 986)]
     assert found["replidict_quota_max_bytes"] == [(strict, 1000), (cache, 1000)]
     assert found["replidict_quota_evicted"] == [(strict, 0), (cache, 2)]
-    assert (found["replidict_quotas"], found["replidict_evicted"]) == ([({}, 3)], [({}, 3)])
+    assert (found["replidict_quotas"], found["replidict_evicted_keys"]) == ([({}, 3)], [({}, 3)])
+
+
+def test_no_counter_drops_when_a_quota_is_removed(d):
+    """Prometheus would take that for a restart, and count all earlier evictions again."""
+
+    def counters():
+        families = [each for each in Collector(d).collect() if each.type == "counter"]
+        return {(each.name, str(each.labels)): each.value for family in families for each in family.samples}
+
+    for prefix in ("a/", "b/"):
+        d.set_quota(prefix, 1000, evict=True)
+        d[f"{prefix}1"] = d[f"{prefix}2"] = bytes(700)
+    before = counters()
+    d.set_quota("a/", None)
+    assert [name for name, value in counters().items() if value < before[name]] == []
