@@ -1,6 +1,6 @@
 """Makes `docs/page.png`, the picture of the status page: `python -m tools.page_picture`.
 
-It takes five minutes. It needs Chromium, the ports 7001 to 7003 and 8001 to 8003, and a machine that is otherwise idle.
+It takes five minutes. It needs Chromium, and a machine that is otherwise idle.
 """
 
 from __future__ import annotations
@@ -30,9 +30,12 @@ name, info = [("reports/nightly", "since 02:00"), ("deploy", "release 4.2"), ("d
 lock = d.lock(name, info=info)
 threading.Thread(target=lock.acquire, daemon=True).start()
 watch = d.watch(prefix="settings/")
+prefix, size = [("reports/", 40), ("sessions/", 200), ("cache/", 1500)][int(sys.argv[1])]
+d.set_quota("cache/", 4 * 2**20, evict=True)
+d.set_quota("sessions/", 8 * 2**20)
 while True:
     try:
-        d.set(f"sessions/{random.randrange(5000):04}", {"user": "ada"}, ttl=900)
+        d.set(f"{prefix}{random.randrange(5000):04}", bytes(size), ttl=900)
     except ReplidictError:
         pass
     time.sleep(random.expovariate(1 + 60 * (1.3 + math.sin(time.time() / 23) + 0.3 * math.sin(time.time() / 5))))
@@ -43,7 +46,7 @@ def take(driver: webdriver.Chrome, to: Path) -> None:
     """Take a picture of the page, down to the list of the last elections."""
     driver.execute_cdp_cmd(
         "Emulation.setDeviceMetricsOverride",
-        {"width": WIDTH, "height": 1500, "deviceScaleFactor": 1, "mobile": False},
+        {"width": WIDTH, "height": 1800, "deviceScaleFactor": 1, "mobile": False},
     )
     time.sleep(3)
     end = "return document.getElementById('elections').parentElement.getBoundingClientRect().bottom"
@@ -54,9 +57,10 @@ def take(driver: webdriver.Chrome, to: Path) -> None:
 def main(seconds: float = 300.0) -> None:
     """Run three nodes, and three processes that share one of them. Halfway, kill the leader to cause an election."""
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as end:
-        nodes, urls = end.enter_context(three(Path(scratch), ["7001", "7002", "7003"], ["8001", "8002", "8003"]))
-        for number in range(3):
-            worker = subprocess.Popen([sys.executable, "-c", WORKER, str(number)], cwd=scratch)
+        nodes, urls = end.enter_context(three(Path(scratch), flags="--election-timeout 2"))
+        for number, script in enumerate(["reports.py", "shop.py", "crawler.py"]):
+            Path(scratch, script).write_text(WORKER)
+            worker = subprocess.Popen([sys.executable, script, str(number)], cwd=scratch)
             end.callback(worker.wait)
             end.callback(worker.kill)
             time.sleep(1)

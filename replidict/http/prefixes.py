@@ -29,6 +29,8 @@ class LargestPrefixes:
         self._due = -inf
         self._counted: tuple[int, int] | None = None  # the dict's revision and size when the last count began
         self.found: tuple[Usage, ...] = ()
+        self.dict_bytes = 0
+        """The size of the dict in which `found` was counted."""
         self.as_of: float | None = None
         """The Unix time at which `found` was last known to be right, or None before the first count."""
 
@@ -42,7 +44,7 @@ class LargestPrefixes:
                 self.found = largest_prefixes_of(self._dict, COUNTED_MAX)
             finally:
                 self._due = clock() + PAUSE_FACTOR * (clock() - began)
-            self._counted = state
+            self._counted, self.dict_bytes = state, status.dict_bytes
         self.as_of = now
 
 

@@ -249,13 +249,13 @@ class _Page(NamedTuple):
     schedules: list[dict[str, Any]]
     prefixes: tuple[Usage, ...]
     quotas: list[Quota]
-    programs: list[ProgramInfo]
+    programs: list[ProgramInfo] | None
     for_everybody: dict[str, object]
 
     def event_for(self, caller: Caller) -> str:
         """Return the data as one event."""
         queues = {prefix: counts for prefix, counts in self.queues.items() if caller.sees_prefix(prefix)}
-        programs = self.programs if caller.token_id is None else []
+        programs = self.programs if caller.token_id is None else None
         shown = {
             **self.for_everybody,
             "status": dataclasses.asdict(caller.shown(self.status)),
@@ -267,8 +267,8 @@ class _Page(NamedTuple):
             "failed_job_count": sum(counts.failed for counts in queues.values()),
             "schedules": [schedule for schedule in self.schedules if schedule["prefix"] in queues],
             "prefixes": prefix_rows(self.prefixes, self.quotas, caller.sees_prefix),
-            "clients": [*map(dataclasses.asdict, programs[:MAX_PROGRAMS])],
-            "client_count": len(programs),
+            "clients": [*map(dataclasses.asdict, busiest_first(programs or ())[:MAX_PROGRAMS])],
+            "client_count": None if programs is None else len(programs),
         }
         return f"data: {to_json(shown)}\n\n"
 
@@ -284,7 +284,7 @@ class Live:
         self._tasks: list[asyncio.Task[None]] = []
         self._next: asyncio.Future[_Page | None]
         self._members: tuple[Member, ...] = ()
-        self._programs: list[ProgramInfo] = []
+        self._programs: list[ProgramInfo] | None = None
         self._prefixes = LargestPrefixes(d)
 
     def close(self) -> None:
@@ -302,7 +302,7 @@ class Live:
             raise Problem("busy", f"{self._open.total} pages are connected, and this node takes no more: try another")
         if self._open.total == 1:
             self._next = asyncio.get_running_loop().create_future()
-            self._members, self._programs = (), []
+            self._members, self._programs = (), None
             asked = asyncio.Event()
             polls = self._poll_members(asked), self._poll_programs(), self._poll_prefixes(), self._poll_node(asked)
             # They act for no caller, so they get a new context.
@@ -335,7 +335,7 @@ class Live:
 
     async def _poll_programs(self) -> None:
         while True:
-            self._programs = await self._or([], core_of(self._dict).runner.cluster.programs)
+            self._programs = await self._or(None, core_of(self._dict).runner.cluster.programs)
             await asyncio.sleep(EVERY)
 
     async def _poll_prefixes(self) -> None:
@@ -383,10 +383,11 @@ class Live:
             "recent": dataclasses.asdict(recent_of(self._dict)),
             "disk_bytes": disk_bytes_of(self._dict),
             "prefixes_as_of": self._prefixes.as_of,
+            "prefixes_dict_bytes": self._prefixes.dict_bytes,
         }
         status, (queues, failed) = self._dict.status(), self._describe_queues()
         schedules = self._describe_schedules(queues)
-        prefixes, programs = self._prefixes.found, busiest_first(self._programs)
+        prefixes, programs = self._prefixes.found, self._programs
         return _Page(status, self._members, locks, queues, failed, schedules, prefixes, quotas, programs, for_everybody)
 
     def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:

@@ -171,7 +171,7 @@ def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
             with EventSource(port, path="/live", token=token) as limited:
                 page = limited.message()
         assert {each["prefix"] for each in page["prefixes"]} - {"app/inner/"} == {"app/", "flags/"}
-        assert (page["clients"], page["client_count"]) == ([], 0)
+        assert (page["clients"], page["client_count"]) == ([], None)
         with client_of(node, token=TOKEN) as client:
             metrics = client.get("/metrics", headers={"Authorization": f"Bearer {token}"}).text
         assert set(re.findall('prefix="(.*?)"', metrics)) == {"app/inner/"} and "replidict_quotas 1.0" in metrics

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -117,14 +117,14 @@ def ports(count: int) -> list[str]:
 
 
 @contextmanager
-def three(root: Path, raft: Sequence[str] = (), http: Sequence[str] = ()) -> Iterator[tuple[list[Serve], list[str]]]:
+def three(root: Path, flags: str = "") -> Iterator[tuple[list[Serve], list[str]]]:
     """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
-    and their URLs. Without `raft` and `http`, they use free ports."""
+    and their URLs."""
     free = ports(6)  # in one call, so that they all differ
-    raft, http = raft or free[:3], http or free[3:]
+    raft, http = free[:3], free[3:]
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
     nodes = [
-        Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]}".split())
+        Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]} {flags}".split())
         for n in range(3)
     ]
     with all_closed(nodes):

@@ -233,10 +233,11 @@ function failedJobs({failed_jobs: shown, failed_job_count: total}) {
   setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}` : "");
 }
 
-function prefixes({prefixes: shown, prefixes_as_of: asOf, now, status}) {
+function prefixes({prefixes: shown, prefixes_as_of: asOf, prefixes_dict_bytes: counted, now, status}) {
   const rows = shown.map(({prefix, keys, used_bytes: used, quota}) => {
     const name = prefix || [quota ? "all keys" : "keys without a slash", "none"];
-    const share = {parts: bar(used / Math.max(status.dict_bytes, used, 1))};
+    const total = keys === null ? status.dict_bytes : counted; // a row without keys is a quota, whose size is current
+    const share = {parts: bar(used / Math.max(total, used, 1))};
     return [name, share, bytes(used), keys === null ? "–" : count(keys), quota ? quotaCell(quota) : "–"];
   });
   fillTable(byId("prefixes"), rows);
@@ -255,14 +256,17 @@ function quotaCell({used_bytes: used, max_bytes: most, evict, evicted}) {
   return {parts: evict ? [...parts, [`${count(evicted)} evicted`, "tag"]] : parts};
 }
 
-function clients({clients: shown, client_count: total}) {
+function clients({clients: shown, client_count: total, status}) {
   const rows = shown.map(({name, release, token, old_secret: isOld, reads, writes}) => {
     const access = token !== null ? `token ${token}` : isOld ? ["old secret", "late"] : "full";
     return [name, release, access, count(reads), count(writes)];
   });
   fillTable(byId("clients"), rows);
-  show(byId("clients-card"), rows.length > 0);
-  setText(byId("clients-count"), `${total > rows.length ? `${rows.length} of ${count(total)} ` : ""}on this node`);
+  const hasPeers = status.peers.length > 0;
+  show(byId("clients-card"), total !== null && (total > 0 || hasPeers));
+  show(byId("clients"), total > 0);
+  show(byId("clients-elsewhere"), hasPeers);
+  setText(byId("clients-count"), total > rows.length ? `${rows.length} of ${count(total)}` : total ? "" : "none");
 }
 
 function elections(seen) {
