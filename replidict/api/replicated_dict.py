@@ -2215,7 +2215,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         That begins at once if the keys already exceed the quota. Beyond a thousand keys, it continues after the call
         has returned. These keys are never evicted: those of the write itself, those with a lease, the records of
         schedules, and jobs and stream entries, which is any key that ends in a number padded with zeros to 16 digits.
-        A write that still doesn't fit raises `DictFull`, and evicts nothing.
+        An adapter's entry with a timeout is evicted whatever its name. A write that still doesn't fit raises
+        `DictFull`, and evicts nothing.
 
         Args:
             prefix: What the keys begin with. On a sub-dict, this is relative to its prefix.

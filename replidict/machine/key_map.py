@@ -337,6 +337,7 @@ class KeyMap:
         self._events: list[KeyChange] = []
         self._earlier_events: list[Sequence[KeyChange]] = []  # chunks that precede `_events`; the last is a `Removal`
         self._views = FrozenViews()
+        self._evicted: dict[Hashable, Item] = {}  # keys that leave `items` when the current operation becomes visible
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
         self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
 
@@ -471,6 +472,9 @@ class KeyMap:
         self.revision += 1
         present = self.items.get(key)
         item = self.make_item(present, key, encoded, value, keeps)
+        if self._evicted:
+            self.show({key: item}, in_place=True)
+            return self.revision
         if self._views:
             self._views.keep(key, present, item)
         self.items[key] = item
@@ -523,8 +527,7 @@ class KeyMap:
         held = self.coordination.queues.held
         changes, added = [], 0
         if self.quotas:
-            for key in paced(keys):
-                self.quotas.before_change(key, items.get(key))
+            self.quotas.before_changes(keys, items)
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
@@ -587,24 +590,25 @@ class KeyMap:
                 self.quotas.before_removal(item)
         return removed
 
-    def evict(self, victims: Mapping[Hashable, Item], size: int) -> None:
-        """Remove keys as part of the current revision, before its other changes become visible. The caller has
-        subtracted them from their quota. `size` includes their ttls, and none of them is a job."""
+    def evict(self, victims: dict[Hashable, Item], size: int) -> None:
+        """Record that the current revision evicts keys. They stay in the map until its other changes become visible, or
+        until `show_evictions`. The caller has subtracted them from their quota. `size` includes their ttls, and none of
+        them is a job."""
         leases = self.coordination.leases
         self.item_bytes -= size
-        for key, item in paced(victims.items()):
-            if self._views:
-                self._views.keep(key, item, None)
-            self._moves += 1
-            del self.items[key]
-            if self.key_index is not None:
-                self._note([(key, item.key, False)])
+        self._evicted |= victims
+        for item in paced(victims.values()):
             if item.position in leases.expiring:
                 leases.detach(item.position)
                 self.item_bytes += self.weights.expiry  # `item_bytes` has no ttls
             change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "expire", item.revision)
             self._changes.rows.append(change)
             self._events.append(change)
+
+    def show_evictions(self) -> None:
+        """Remove the keys that were evicted by a change that stores nothing."""
+        if self._evicted:
+            self.show({}, in_place=True)
 
     def set_row(self, name: str, data: bytes | None) -> None:
         """Record that a system row has changed, or has been removed."""
@@ -665,10 +669,18 @@ class KeyMap:
         return sorted(found, key=lambda key: self.items[key].position)
 
     def show(self, pending: dict[Hashable, Item | None], *, in_place: bool) -> None:
-        """Let readers see all these changes at once, and move them to `items`. `in_place` means that no key is
-        removed."""
+        """Let readers see all these changes at once, and move them to `items`. `in_place` means that none of them
+        removes a key. Evicted keys disappear at the same moment."""
         self.plain = self.plain and tuple not in map(type, pending)
-        at_rest = self._overlay(pending)
+        if self._evicted:
+            at_rest = self._overlay(dict.fromkeys(self._evicted) | pending)
+            for key in paced(self._evicted):
+                del self.items[key]
+            if self.key_index is not None:
+                self._note((key, item.key, False) for key, item in paced(self._evicted.items()))
+            self._evicted = {}
+        else:
+            at_rest = self._overlay(pending)
         if in_place and self.key_index is None:
             self.items.update(pending)  # type: ignore[arg-type]  # no value is None
             self.readable = at_rest

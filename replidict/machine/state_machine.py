@@ -282,9 +282,10 @@ class StateMachine(KeyMap):
         Returns whether any keys are hidden.
 
         Nothing is hidden if the `Tick` will leave something overdue, because readers must then wait for later entries
-        anyway. If another change is applied before the `Tick`, readers see these keys again.
+        anyway, or if it will also evict keys. If another change is applied before the `Tick`, readers see these keys
+        again.
         """
-        if milliseconds > self.hidden_by:
+        if milliseconds > self.hidden_by and not self.coordination.draining:
             if self.readable is not self.items and type(self.readable) is not Hiding:
                 return False
             if self._too_many_due == (self.applied_index, milliseconds):
@@ -681,6 +682,7 @@ class StateMachine(KeyMap):
             return False
         if self.quotas:
             self.quotas.before_change(key, item)
+            self.show_evictions()
         if op.ttl_ms is None:
             self.coordination.leases.detach(item.position)
         else:

@@ -1,4 +1,8 @@
-"""A real site whose cache overflows. For a longer run, set `REPLIDICT_CACHE_MIB=32`. `-s` shows the memory."""
+"""A real site whose cache overflows.
+
+A node's memory levels off once its history and its log cache are full, which takes about 80 MiB of writes. To check
+that too, set `REPLIDICT_CACHE_MIB` to 16 or more. `-s` shows the figures.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +70,7 @@ def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
                 victim.end(signal.SIGKILL)
             assert int(get(user, "/order")) == visit + 1
 
+    memory = []
     with all_closed(nodes):
         for node in nodes:
             node.start()
@@ -73,10 +78,13 @@ def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
             for turn in range(10):
                 leader = nodes[leader_of([f"http://{each}" for each in http])] if turn == 4 else None
                 list(pool.map(browse, range(USERS), [turn] * USERS, [leader] + [None] * USERS))
-                print("MiB:", [psutil.Process(node.pid).memory_info().rss >> 20 for node in nodes if node.alive])
+                memory.append(max(psutil.Process(node.pid).memory_info().rss for node in nodes if node.alive))
+                print("MiB:", memory[-1] >> 20)
             assert get(0, f"/page/{PAGE}") == get(1, f"/page/{PAGE}")
         assert sum(node.alive for node in nodes) == 2
         with ReplicatedDict.connect(raft, copy=False, timeout=60) as d:
             [quota] = d.quotas()
             assert QUOTA - 2 * PAGE < quota.used_bytes <= QUOTA and quota.evicted >= 9 * VISITS * USERS
             assert d.queue("orders/").counts().waiting == 10 * VISITS * USERS
+    if QUOTA >= 16 * 2**20:
+        assert memory[9] - memory[5] < QUOTA  # four times as much was written meanwhile

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import tracemalloc
 from collections import Counter
 from itertools import chain
 from random import Random
@@ -119,8 +121,11 @@ class Model:
         most, evicts = self.quotas[prefix]
         victims, excess = [], self.used(machine, prefix) - most
         for key, size in self.sizes(machine, prefix).items():
-            has_lease = machine.items[key].position in machine.coordination.leases.open[LEASE].keys
-            if evicts and excess > 0 and not (has_lease or key in spared or key.startswith(("c/q/", "c/s/"))):
+            state, position = machine.coordination, machine.items[key].position
+            has_lease = position in state.leases.open[LEASE].keys
+            is_cached = state.leases.wall_deadline(position) and position not in state.queues.jobs
+            is_entry = key.startswith(("c/q/", "c/s/")) and not is_cached
+            if evicts and excess > 0 and not (has_lease or key in spared or is_entry):
                 victims.append(key)
                 excess -= size
         return victims, excess <= 0
@@ -263,3 +268,65 @@ def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
     refused, timed = results(machine, batch(1, put("c/in/x"), cmd.Expire(encode_key("c/in/own"), 50), session=session))
     apply_next(machine, cmd.encode(cmd.Tick(1)))
     assert "whole prefix" in refused and timed is True and list(machine.items) == ["c/other", "c/in/own"]
+
+
+def test_readers_wait_for_a_tick_that_evicts():
+    """Hiding only the expired keys would let a linearizable read find keys that another member has evicted."""
+    machine = full_cache(PIECE + 1)
+    perform(machine, cmd.Expiring(put("other"), 50, None), cmd.SetQuota("c/", 1, True))
+    assert not machine.hide_expired(100)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        put("c/new", 100),
+        cmd.Transact([], [put("c/new"), put("c/more")]),
+        cmd.Transact([], [cmd.Delete(encode_key("c/0002")), put("c/new", 400)]),
+        cmd.SetQuota("c/", 300, True),
+    ],
+)
+def test_readers_see_a_write_and_its_evictions_at_once(operation):
+    """A reader looks at every call and return."""
+    machine, seen, profiler = full_cache(3), set(), sys.getprofile()
+    before = tuple(machine.items)
+    sys.setprofile(lambda *_: seen.add(tuple(machine.copy())))
+    try:
+        do(machine, operation)
+    finally:
+        sys.setprofile(profiler)
+    assert seen == {before, tuple(machine.items)} and accounts(machine)["c/"].row.evicted == 2
+
+
+@pytest.mark.parametrize("key", [key_of("c/user:", 7), "c/view//.schedules/x"])
+def test_a_cached_entry_is_evicted_whatever_its_name(key):
+    """A site's visitors may choose these names. An imported stream entry stays, even if it has a ttl."""
+    imported = key_of("c/imported/", 1)
+    machine = prepared(cmd.DatedAdd(encode_key(key), b"1", 50, 1), cmd.Expiring(put(imported), 50, None))
+    do(machine, cmd.SetQuota("c/", 1, True))
+    assert list(machine.items) == [imported]
+
+
+@pytest.mark.parametrize("queue", ["c/q/", "c/opened later/"])
+def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
+    """A member that loads this state finds a job, so the others must treat it as one, too."""
+    machine = prepared(cmd.SetQuota("c/", 5000, True), cmd.DatedAdd(encode_key(key_of(queue, 1)), b"1", 50, 1))
+    perform(machine, cmd.AdoptEntries(queue, True), cmd.SetQuota("c/", 1, True))
+    assert machine.coordination.queues.count(queue) == len(machine.items) == 1
+
+
+def test_evicted_keys_leave_nothing_in_memory():
+    """That includes their deadlines, which are far from due."""
+    machine, used = prepared(cmd.SetQuota("c/", 50_000, True)), []
+    tracemalloc.start()
+    try:
+        for turn in range(60):
+            perform(machine, *(cmd.DatedAdd(encode_key(f"c/{turn}/{n}"), b"1", 10**9, 1) for n in range(100)))
+            machine.take_changes().digest()
+            machine.take_events()
+            if turn in (9, 59):
+                traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*machine*")]).traces
+                used.append(sum(trace.size for trace in traces))
+    finally:
+        tracemalloc.stop()
+    assert used[1] - used[0] < 5000 * 20  # any object for each of these keys would take more

@@ -13,7 +13,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable, Iterable, Mapping
+from collections.abc import Collection, Container, Hashable, Mapping
 from typing import TypeAlias
 
 from replidict.errors import brief
@@ -52,14 +52,20 @@ class Evictor:
         self._keys.coordination.draining = {each.prefix for each in accounts if each.row.is_draining}
         self._use(accounts, None, "")
 
-    def _use(self, accounts: Iterable[Account], old: QuotaTable | None, prefix: str) -> None:
+    def _use(self, accounts: Collection[Account], old: QuotaTable | None, prefix: str) -> None:
         """Switch to these accounts. Only the keys with `prefix` may have had other accounts in the `old` table."""
         keys = self._keys
+        if not accounts:
+            keys.quotas = keys.coordination.queues.on_resize = None
+            return
+        moved: Collection[Hashable] = keys.keys_under(prefix) if prefix else keys.items
+        is_nested = any(prefix.startswith(each.prefix) and each.prefix != prefix for each in accounts)
+        if is_nested and len(moved) > len(keys.items) // 8:  # moving a key takes much longer than counting it
+            accounts, old, moved = [Account(each.prefix, each.row) for each in accounts], None, keys.items
         table = QuotaTable(accounts, keys.coordination, keys.weights)
-        if table.accounts:
-            table.take_over(old, keys.keys_under(prefix), keys.items)
-        keys.quotas = table if table.accounts else None
-        keys.coordination.queues.on_resize = table.resize_job if table.accounts else None
+        table.take_over(old, moved, keys.items)
+        keys.quotas = table
+        keys.coordination.queues.on_resize = lambda job, added: table.resize_job(job, added, keys.items)
 
     def set_quota(self, op: cmd.SetQuota) -> bool:
         """Apply `SetQuota`."""
@@ -93,17 +99,20 @@ class Evictor:
         excess = min(account.used_bytes - account.row.max_bytes, account.evictable_bytes)
         victims, freed = self._choose(table, account, excess, (), 0)
         self.evict([(account, victims, freed, freed < excess)], self._keys.revision)
+        self._keys.show_evictions()
 
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
         """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` is its token's."""
         if len(growth) == 1:
             account = table.account_of(*growth)
             return [only] if account and (only := self._make_room(table, account, growth, access)) else []
-        shares: dict[Account, KeyGrowth] = {}
-        for key in paced(growth):
-            if account := table.account_of(key):
-                shares.setdefault(account, {})[key] = growth[key]
-        return [each for account in shares if (each := self._make_room(table, account, shares[account], access))]
+        evictions = []
+        for account, keys in table.split(growth).items():
+            if account:
+                own = growth if keys is growth else {key: growth[key] for key in paced(keys)}
+                if eviction := self._make_room(table, account, own, access):
+                    evictions.append(eviction)
+        return evictions
 
     def _make_room(self, table: QuotaTable, account: Account, own: KeyGrowth, access: Access | None) -> Eviction | None:
         row = account.row
@@ -116,16 +125,11 @@ class Evictor:
             # While `Tick` entries work off a backlog, a write only makes room for itself.
             needed = min(added, excess) if row.is_draining else excess
             victims, freed = self._choose(table, account, needed, own, len(own))
-            if freed >= excess or excess <= account.evictable_bytes - self._evictable_bytes(table, own):
+            if freed >= excess or excess <= account.evictable_bytes - table.measure(own, self._keys.items)[1]:
                 return account, victims, freed, freed < excess
         if added > for_ttls:
             raise OverQuota(_why_refused(account, added, access, may_evict))
         return None
-
-    def _evictable_bytes(self, table: QuotaTable, own: KeyGrowth) -> int:
-        items = self._keys.items
-        stored = ((str(key), items[key]) for key in paced(own) if key in items)
-        return sum(table.weigh(item) for key, item in stored if table.is_evictable(key, item))
 
     def _choose(
         self, table: QuotaTable, account: Account, needed: int, spared: Container[Hashable], written: int
@@ -157,8 +161,7 @@ class Evictor:
                     keys.revision += 1
                 account.used_bytes -= size
                 account.evictable_bytes -= size
-                for item in paced(victims.values()):
-                    account.evictable.discard(item)
+                account.evictable.remove_all([*victims.values()])
                 keys.evict(victims, size)
             row = account.row
             row.evicted += len(victims)
@@ -173,5 +176,8 @@ def _why_refused(account: Account, added: int, access: Access | None, may_evict:
     if access is None or access.may_read(account.prefix):
         text += f" ({account.used_bytes:,} of {account.row.max_bytes:,} are used)"
     if may_evict:
-        return f"{text}, even without all the keys that it may evict"
+        text += ", even without all the keys that it may evict"
+        if account.evictable_bytes < account.used_bytes:
+            text += " (it keeps schedules, keys with a lease, and keys that end in 16 digits like jobs and entries)"
+        return text
     return f"{text}, and a token evicts keys only if it may write that whole prefix" if account.row.evict else text

@@ -7,13 +7,17 @@ Rules:
    after a restart or a snapshot.
 3. A key is subtracted before its value, ttl or lease changes, and is added again when the operation is done.
 4. Jobs, stream entries, the records of schedules and keys with a lease are never evicted. Entries and records are
-   recognized by their names, so imported ones are safe before their stream or queue has been opened.
+   recognized by their names, so imported ones are safe before their stream or queue has been opened. But a key with
+   a wall-clock deadline is an adapter's entry, whatever its name, unless a queue has adopted it as a job.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from itertools import chain
+from typing import cast
 
 import msgspec
 
@@ -80,7 +84,7 @@ class QuotaTable:
         """Evicts keys for the current operation. It is called once, when that begins to change keys."""
         self._expiring, self._jobs = coordination.leases.expiring, coordination.queues.jobs
         self._weigh_key, self._expiry_bytes = weights
-        self._changing: dict[str, Account] = {}  # the keys that have been subtracted (rule 3)
+        self._changing: dict[Hashable, None] = {}  # the keys that have been subtracted (rule 3)
         # The edges cut the sorted keys into ranges, each of which has one owner. Longer prefixes are filled in later.
         ends = {prefix: prefix_end(prefix) for prefix in self.accounts}
         self._edges = sorted({*ends, *filter(None, ends.values())})
@@ -94,31 +98,60 @@ class QuotaTable:
         """Return the account that a key counts towards, if any."""
         return self._owners[bisect_right(self._edges, key)] if type(key) is str else None
 
+    def split(self, keys: Collection[Hashable]) -> Mapping[Account | None, Collection[Hashable]]:
+        """Group keys by their accounts."""
+        if len(keys) == 1:
+            return {self.account_of(*keys): keys}
+        if {*map(type, paced(keys))} == {str}:
+            texts = cast("Collection[str]", keys)
+            if (at := bisect_right(self._edges, min(paced(texts)))) == bisect_right(self._edges, max(paced(texts))):
+                return {self._owners[at]: keys}
+        groups: dict[Account | None, list[Hashable]] = defaultdict(list)
+        for key in paced(keys):
+            groups[self.account_of(key)].append(key)
+        return groups
+
     def weigh(self, item: Item) -> int:
         """Return the size of a key with its value and its ttl, but without its job."""
         size = self._weigh_key(item.stored_key) + len(item.value)
         return size + self._expiry_bytes if item.position in self._expiring else size
 
-    def is_evictable(self, key: str, item: Item) -> bool:
-        """Whether an evicting quota may remove this key (rule 4)."""
-        if SCHEDULES in key or (key[-DIGITS:].isdigit() and (is_numbered(key) or item.position in self._jobs)):
-            return False
-        return item.position not in self._expiring or self._expiring[item.position].lease_id == NO_LEASE
-
-    def take_over(self, old: QuotaTable | None, keys: Collection[str], items: Mapping[Hashable, Item]) -> None:
-        """Move those of these keys to their accounts that had another account in the `old` table, or none."""
+    def measure(self, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> tuple[list[Item], int, int]:
+        """For keys of one account, return the items that may be evicted (rule 4), their size, and the size of the
+        others, without jobs. Keys that don't exist are skipped."""
+        evictable, size, protected = [], 0, 0
+        weigh, expiring, jobs = self.weigh, self._expiring, self._jobs
         for key in paced(keys):
-            before = old.account_of(key) if old else None
-            after = self.account_of(key)
-            if before is not after:
-                item = items[key]
-                job = self._jobs.get(item.position)
-                job_bytes = 0 if job is None else JOB_BYTES + job.text_bytes
+            if type(key) is not str or (item := items.get(key)) is None:
+                continue
+            record = expiring.get(item.position)
+            if item.position in jobs or (record and record.lease_id != NO_LEASE):
+                stays = True
+            elif record and record.wall_ms:
+                stays = False
+            else:
+                stays = SCHEDULES in key or (key[-DIGITS:].isdigit() and is_numbered(key))
+            if stays:
+                protected += weigh(item)
+            else:
+                size += weigh(item)
+                evictable.append(item)
+        return evictable, size, protected
+
+    def take_over(self, old: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
+        """Move those of these keys to their accounts that had another account in the `old` table, or none."""
+        for after, own in self.split(keys).items():
+            for before, moved in old.split(own).items() if old else [(None, own)]:
+                if before is after:
+                    continue
+                jobs = (self._jobs.get(items[key].position) for key in paced(moved if self._jobs else ()))
+                job_bytes = sum(JOB_BYTES + job.text_bytes for job in jobs if job)
                 if before is not None and self.accounts.get(before.prefix) is before:
-                    self._subtract(before, item)
+                    for key in paced(moved):
+                        self._subtract(before, items[key])
                     before.used_bytes -= job_bytes
                 if after is not None:
-                    self._add(after, key, item)
+                    self._add(after, moved, items)
                     after.used_bytes += job_bytes
 
     def before_change(self, key: Hashable, present: Item | None) -> None:
@@ -126,10 +159,15 @@ class QuotaTable:
         if self.make_room:
             self.make_room()
             self.make_room = None
-        if type(key) is str and key not in self._changing and (account := self.account_of(key)):
-            self._changing[key] = account
-            if present is not None:
-                self._subtract(account, present)
+        if present is not None and key not in self._changing and (account := self.account_of(key)):
+            self._subtract(account, present)
+        self._changing[key] = None
+
+    def before_changes(self, keys: list[Hashable], items: Mapping[Hashable, Item]) -> None:
+        """Like `before_change` for each key, but faster for new ones. The first call makes room."""
+        for key in chain(keys[:1], filter(items.__contains__, paced(keys))):
+            self.before_change(key, items.get(key))
+        self._changing |= dict.fromkeys(paced(keys))
 
     def before_removal(self, item: Item) -> None:
         """Subtract a key that is being removed, and still has its ttl."""
@@ -139,22 +177,24 @@ class QuotaTable:
 
     def settle(self, items: Mapping[Hashable, Item]) -> None:
         """Add the keys that an operation has changed."""
-        for key, account in paced(self._changing.items()):
-            if key in items:
-                self._add(account, key, items[key])
+        for account, keys in self.split(self._changing).items() if self._changing else ():
+            if account:
+                self._add(account, keys, items)
         self._changing.clear()
         self.make_room = None
 
-    def resize_job(self, job: JobRecord, added: int) -> None:
+    def resize_job(self, job: JobRecord, added: int, items: Mapping[Hashable, Item]) -> None:
         """Count a job that was added or removed, or whose error has changed."""
-        if account := self.account_of(key_of(job.prefix, job.number)):
+        if account := self.account_of(key := key_of(job.prefix, job.number)):
             account.used_bytes += added
+            if added > 0 and key in items and account.evictable.discard(items[key]):  # it was adopted (rule 4)
+                account.evictable_bytes -= self.weigh(items[key])
 
-    def _add(self, account: Account, key: str, item: Item) -> None:
-        size = self.weigh(item)
-        account.used_bytes += size
-        if account.row.evict and self.is_evictable(key, item):
-            account.evictable.add(item)
+    def _add(self, account: Account, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
+        evictable, size, protected = self.measure(keys, items)
+        account.used_bytes += size + protected
+        if evictable and account.row.evict:
+            account.evictable.add_all(evictable)
             account.evictable_bytes += size
 
     def _subtract(self, account: Account, item: Item) -> None:

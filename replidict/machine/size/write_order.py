@@ -6,11 +6,13 @@ It takes one pointer for each item. A `SortedKeyList` would also keep a sort key
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from itertools import chain
 from operator import attrgetter
 
 from replidict.machine.outcomes import Item
+from replidict.runtime.long_work import keep_alive, paced
 
 RUN = 1000
 """A run with more items is split."""
@@ -28,8 +30,23 @@ class WriteOrder:
     def __iter__(self) -> Iterator[Item]:
         return chain.from_iterable(self._runs)
 
-    def add(self, item: Item) -> None:
-        """Add an item that is not in the set."""
+    def add_all(self, items: list[Item]) -> None:
+        """Add items that are not in the set, in any order."""
+        if len(items) == 1:
+            self._add(items[0])
+            return
+        for part in _in_order(items):
+            last = self._runs[-1]
+            if last and _rank(part[0]) < _rank(last[-1]):
+                for item in part:
+                    self._add(item)
+            elif len(last) + len(part) <= RUN:
+                last += part
+            else:
+                self._runs.append(part)
+                self._bounds.append(_rank(part[0]))
+
+    def _add(self, item: Item) -> None:
         rank, at = _rank(item), len(self._bounds)
         run = self._runs[at]
         if run and _rank(run[-1]) < rank:
@@ -53,7 +70,36 @@ class WriteOrder:
             index = bisect_left(run, rank, key=_rank)
             if index == len(run) or _rank(run[index]) != rank:
                 return False
-        del run[index]
-        if not run and self._bounds:
-            del self._runs[at], self._bounds[max(at - 1, 0)]
+        self._delete(at, index, 1)
         return True
+
+    def remove_all(self, items: list[Item]) -> None:
+        """Remove items that are in the set, given in its order. This is fastest if they are the oldest."""
+        done = 0
+        while done < len(items):
+            count = min(len(items) - done, len(self._runs[0]))
+            if self._runs[0][count - 1] is not items[done + count - 1]:
+                for item in paced(items[done:]):
+                    self.discard(item)
+                return
+            self._delete(0, 0, count)
+            done += count
+
+    def _delete(self, at: int, index: int, count: int) -> None:
+        del self._runs[at][index : index + count]
+        if not self._runs[at] and self._bounds:
+            del self._runs[at], self._bounds[max(at - 1, 0)]
+
+
+def _in_order(items: Collection[Item]) -> Iterator[list[Item]]:
+    """Sort items, and yield them as runs. Sorting a million in one call would hold the GIL for too long."""
+    groups: dict[int, list[Item]] = defaultdict(list)
+    for item in paced(items):
+        groups[item.revision // RUN].append(item)
+    for group in map(groups.pop, sorted(groups)):
+        group.sort(key=attrgetter("position"))
+        group.sort(key=attrgetter("revision"))  # two stable sorts are faster than one by tuples
+        for start in range(0, len(group), RUN):
+            if len(items) > RUN:
+                keep_alive()
+            yield group[start : start + RUN]

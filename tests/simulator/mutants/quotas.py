@@ -11,8 +11,12 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 class _InOrderOfArrival(dict):
     """The usual queue of a cache. It is right until a state is loaded, whose keys come in the order of insertion."""
 
-    def add(self, item):
-        self[item] = True
+    def add_all(self, items):
+        self.update(dict.fromkeys(items, True))
+
+    def remove_all(self, items):
+        for item in items:
+            del self[item]
 
     def discard(self, item):
         return self.pop(item, False)
