@@ -93,10 +93,9 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    The exit status is the command's, 75 if somebody else has the lock, 6 if the cluster can't be reached, or 76 if the
-    lock could not be kept. The command finds its fencing token in REPLIDICT_LOCK_TOKEN.
-
-    On SIGTERM, the lock is kept until the command has ended. Its descendants then get 30 seconds more to clean up.
+    The exit status is the command's, 75 if the lock is taken, 6 if the cluster can't be reached, or 76 if the lock was
+    lost. The fencing token is in REPLIDICT_LOCK_TOKEN. On SIGTERM, the lock is kept until the command has ended. Its
+    descendants then get 30 seconds more to clean up.
     """
     if not command:
         raise click.UsageError("give the command to run: replidict lock NAME -- COMMAND")

@@ -86,8 +86,8 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
     """List the programs that use the cluster.
 
     These are the connected and attached programs of all members, with the busiest writer first. Reads and writes count
-    from when a program came to its node. Reads from a program's own copy never reach the node, so they don't count.
-    Each key of an update or transaction is one write, even if it is refused. Locks and lease renewals don't count.
+    from when a program came to its node. Each key of an update is one write. Locks, lease renewals and reads from a
+    program's own copy don't count.
 
     If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
     secret or a certificate.
