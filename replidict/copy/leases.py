@@ -96,6 +96,8 @@ class HeldLease:
         """Why the cluster has refused to grant the lease, if it has."""
         self.expired = False
         """Whether the lease was lost without this process having ended it."""
+        self.was_paused = False
+        """Whether the lease was lost because of a pause of this process."""
         self.on_acknowledged: Callable[[], object] = do_nothing
         """Called by the node's thread when the lease has been granted, and after each renewal."""
 
@@ -264,8 +266,8 @@ class HeldLeases:
         `revoke` is False if the log has already ended the lease."""
         reason, has_keys = _why(lease, why), OWNER in lease.users
         if lease.id in self._held:
-            lease.expired = True
-            if reason is not why and lease.users:
+            lease.expired, lease.was_paused = True, reason is not why
+            if lease.was_paused and lease.users:
                 self._lost_to_pause = self._consensus.clock(), reason
         if self._forget(lease, reason):
             if revoke:

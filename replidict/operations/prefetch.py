@@ -9,6 +9,9 @@ Rules:
    back as if it had never been taken.
 3. Each commit costs every node much more than a job does. So requests and endings are collected until half of the
    limit is free, but for at most `LINGER`. A thread keeps that deadline, because the caller's loop may be blocked.
+4. A finished job is removed even if it was lost to a pause of this process. Otherwise a job that holds the GIL, or
+   blocks gevent, for longer than the ttl would be repeated for ever. A job that was lost to an outage runs again,
+   because the caller may have given up on storing its result.
 """
 
 from __future__ import annotations
@@ -26,10 +29,12 @@ from typing import Any
 from replidict.copy.calls import NOTHING, not_current
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.jobs import DONE, FAILED, RUNNING, Ending, JobRequest, JobSpec
-from replidict.copy.leases import do_nothing, milliseconds
+from replidict.copy.leases import HeldLease, do_nothing, milliseconds
 from replidict.copy.locks import ASKED, HELD, REFUSED, WAITING
+from replidict.copy.proposals import Write
 from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.errors import AccessDenied, LeaseLost, ReplidictError, raise_copy
+from replidict.machine import commands as cmd
 from replidict.operations.job_errors import error_text
 from replidict.operations.queues import adopting
 from replidict.operations.value_codec import ValueCodec
@@ -94,6 +99,7 @@ class Prefetcher:
         self._ready: deque[JobRequest] = deque()  # granted, and not taken by the caller yet
         self._taken: set[JobRequest] = set()
         self._ended: list[JobRequest] = []  # their endings are not sent yet
+        self._finishing: dict[tuple[bytes, int], HeldLease] = {}  # finished jobs that may still exist
         self._error: ReplidictError | None = None
         self._paused_until = 0.0
         self._is_closed = False
@@ -145,7 +151,10 @@ class Prefetcher:
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
                 if request.state is HELD:
-                    return self._begin(request)
+                    earlier, job = self._finishing.get(_version_of(request)), self._begin(request)
+                    if earlier is None or not earlier.was_paused:
+                        return job
+                    self._end(job, DONE)  # it has come back before its removal (rule 4)
             return None
 
     def take_now(self, prefix: str) -> Prefetched | None:
@@ -164,7 +173,8 @@ class Prefetcher:
         return bool(job.request.lease.why) and job.request.why != job.request.taken
 
     def finish(self, job: Prefetched) -> None:
-        """Remove a job. Like the other endings, this does nothing if the job was lost."""
+        """Remove a job, also after `close`. Except for rule 4, no ending has an effect on a job that was lost."""
+        self._finishing[_version_of(job.request)] = job.request.lease
         self._end(job, DONE)
 
     def fail(self, job: Prefetched, reason: str) -> None:
@@ -220,7 +230,10 @@ class Prefetcher:
             job.request.plan(ending)
             self._taken.discard(job.request)
             self._ended.append(job.request)
-            self._send_soon()
+            if self._is_closed:
+                self._send(takes=False)
+            else:
+                self._send_soon()
 
     def _new_request(self, spec: JobSpec) -> JobRequest:
         request = self._copy.locks.request(spec, do_nothing)
@@ -298,14 +311,30 @@ class Prefetcher:
         ended, self._ended = self._ended, []
         try:
             for request in ended:
-                request.woken = do_nothing
-                self._copy.locks.release(request, do_nothing, later=True)
+                self._release(request)
             if takes:
                 self._ask()
         except ReplidictError as error:
             self._on_refusal(error)
         if self._copy.proposals.queued:
             self._copy.proposals.flush()
+
+    def _release(self, request: JobRequest) -> None:
+        request.woken = do_nothing
+        done: Callable[[], object] = do_nothing
+        if isinstance(request.ending(), cmd.FinishJob):
+            done = partial(self._ensure_removed, _version_of(request), request.lease, request.releases)
+        if self._copy.locks.release(request, done, later=True) is None:
+            done()
+
+    def _ensure_removed(self, version: tuple[bytes, int], lease: HeldLease, releases: list[Write]) -> None:
+        """Delete a finished job, unless its release has done that, or its key has changed (rule 4)."""
+        self._copy.leases.expire_if_overdue(lease)
+        forget = partial(self._finishing.pop, version, None)
+        if lease.was_paused and not any(each.result is True for each in releases):
+            self._copy.leases.submit_until_applied(cmd.Transact([version], [cmd.Delete(version[0])]), forget)
+        else:
+            forget()
 
     def _ask(self) -> None:
         shares = Counter(islice(cycle(self._unasked()), max(min(self._free(), BATCH_MAX), 0)))
@@ -316,3 +345,9 @@ class Prefetcher:
                 self._asked.add(request)
             queue.last = request
             self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)
+
+
+def _version_of(request: JobRequest) -> tuple[bytes, int]:
+    """Return the key and the revision of a granted request's job."""
+    assert request.job is not None
+    return request.job.item.key, request.job.item.revision

@@ -39,7 +39,7 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.contrib.celery.site import PREFIX, logger
+from replidict.contrib.celery.site import PREFIX, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
 from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
@@ -346,14 +346,16 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
 
 def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
     """Return the default of `beat_replidict`: the dict of the broker, or else that of the result backend."""
-    url = next(filter(is_url, (app.conf.broker_write_url, app.conf.result_backend)), None)
-    if url is None:
+    url, options = app.conf.broker_write_url, app.conf.broker_transport_options
+    if not is_url(url):
+        url, options = app.conf.result_backend, app.conf.result_backend_transport_options
+    if not is_url(url):
         return None
     with _blaming_the_setting():
         setting = settings_of(url, {})
     setting.pop("max_bytes", None)
     name = "beat/results" if app.main == "results" else app.main or "default"  # results may be evicted
-    return setting | {"prefix": f"{setting.get('prefix', PREFIX)}{name}/"}
+    return setting | {"prefix": f"{prefix_of(setting, (options or {}).get('global_keyprefix'))}{name}/"}
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from typing_extensions import override
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
-from replidict.contrib.celery.site import PAGE, Dict, Site, logger
+from replidict.contrib.celery.site import PAGE, Dict, Site, is_in_task, logger
 from replidict.contrib.opened import in_use
 
 Payload: TypeAlias = dict[str, Any]
@@ -32,9 +32,16 @@ Payload: TypeAlias = dict[str, Any]
 TRANSIENT = 1
 """The delivery mode of events."""
 
-HELD_MAX = 500
+HELD_MAX = 100
 """If a worker with a token holds this many messages, further tasks wait for their ETA in the queue. Otherwise they
-could use up all the jobs that the token may hold."""
+could use up the 10,000 jobs that all workers of the token may hold together."""
+
+SENDER_SHARE, TASK_SHARE = 0.9, 0.97
+"""How much of the dict's limit may be in use when a program, or a running task, sends a message. The rest is for
+results and retries. Celery would lose those, and their callers would wait for ever."""
+
+CHECKS_PER_LIMIT = 10_000
+"""How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
 
 
 class ReplidictChannel(virtual.Channel):
@@ -50,6 +57,7 @@ class ReplidictChannel(virtual.Channel):
         self._pid = os.getpid()
         self._prefetcher: Prefetcher | None = None
         self._held_max = sys.maxsize
+        self._bytes_until_check = 0
         self._consumed: dict[str, tuple[str, bool]] = {}  # the name and `no_ack` of each queue, by prefix
         self._jobs: dict[str, Prefetched] = {}  # the unacknowledged messages, by delivery tag
         self._listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = connection.listeners
@@ -214,9 +222,27 @@ class ReplidictChannel(virtual.Channel):
             else None
         )
         text, priority = json.dumps(message), self._get_message_priority(message)
-        self._site.call(
-            lambda d: d.queue(self._prefix(queue)).put(text, priority=priority, unique=unique and str(unique))
-        )
+
+        def put(d: Dict) -> None:
+            self._bytes_until_check -= len(text)
+            if self._bytes_until_check < 0 and not message["headers"].get("retries"):
+                self._check_room(d, queue)
+            d.queue(self._prefix(queue)).put(text, priority=priority, unique=unique and str(unique))
+
+        self._site.call(put)
+
+    def _check_room(self, d: Dict, queue: str) -> None:
+        """Raise `DictFull` if the room that is left is needed to finish the accepted tasks."""
+        status, share = d.status(), TASK_SHARE if is_in_task() else SENDER_SHARE
+        if (limit := status.max_dict_bytes) and status.dict_bytes > share * limit:
+            d.barrier()  # the size may be out of date
+            if (size := d.status().dict_bytes) > share * limit:
+                raise DictFull(
+                    f"the message for the queue {queue!r} was not sent: the dict has {size:,} of at most {limit:,} "
+                    "bytes, and the rest is kept for running tasks. Let the workers catch up, delete keys, or give the "
+                    "members more memory or a higher max_dict_bytes"
+                )
+        self._bytes_until_check = (limit or 0) // CHECKS_PER_LIMIT
 
     # -- receiving ----------------------------------------------------------------------------------------------------
 
@@ -350,7 +376,10 @@ class ReplidictChannel(virtual.Channel):
         if not self.closed and self._prefetcher is not None and self._pid == os.getpid():
             for prefix in self._consumed:
                 self._prefetcher.unsubscribe(prefix)
+            lost = {tag: job for tag, job in list(self._jobs.items()) if self._prefetcher.has_lost(job)}
             self.basic_recover()
+            if self.connection.accepts_acks_after_loss:
+                self._jobs = lost
             self._prefetcher.close()
         super().close()
 

@@ -57,8 +57,10 @@ class Chord:
 
     def finish_if_complete(self, send: Callable[[list[Any], int, list[Any] | None], object]) -> None:
         """If all parts are there, call `send` with them, the size and the shape, and remove the chord (rule 2)."""
+        is_sent = False
 
         def finish(d: Dict) -> None:
+            nonlocal is_sent
             if not self._check(d):
                 return
             lock = d.lock(self._prefix, ttl=self._site.ttl)
@@ -69,7 +71,9 @@ class Chord:
                 if self._size not in found:
                     return
                 parts = [key for key in found if key.startswith(self._parts)]
-                send([found[key] for key in parts], found[self._size], found.get(self._shape))
+                if not is_sent:  # this function is repeated if the removal fails
+                    send([found[key] for key in parts], found[self._size], found.get(self._shape))
+                    is_sent = True
                 keys = [self._size, self._count, self._shape, *parts]
                 for start in range(0, len(keys), PAGE):
                     d.delete_many(keys[start : start + PAGE])

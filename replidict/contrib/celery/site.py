@@ -75,7 +75,8 @@ class Site:
         if not is_url(url):
             raise ValueError(CHOICES)
         settings = settings_of(url, {})
-        self.prefix: str = settings.pop("prefix", PREFIX) + (namespace and f"{namespace}/")
+        self.prefix = prefix_of(settings, namespace)
+        settings.pop("prefix", None)
         self.max_bytes = max_bytes_of(settings.pop("max_bytes", None))
         self.ttl: float = settings.pop("ttl", 10.0)
         if not 1 <= self.ttl <= 3600:
@@ -100,7 +101,7 @@ class Site:
         """Call a function with the dict, and convert its errors. A `patient` call waits for an outage to end, and may
         run the function again on a new connection. By default, only the calls of a running task are patient."""
         if patient is None:
-            patient = bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
+            patient = is_in_task()
         deadline, has_warned = time.monotonic() + OUTAGE_MAX, False
         while True:
             d = None
@@ -146,6 +147,16 @@ def site_of(url: str | None, transport_options: Mapping[str, Any] | None) -> Sit
         return _site(url or "", (transport_options or {}).get("global_keyprefix") or "")
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"Celery's replidict: URL is invalid: {error}") from None
+
+
+def prefix_of(settings: Mapping[str, Any], namespace: str | None) -> str:
+    """Return the prefix of all keys, from a URL's settings and Celery's `global_keyprefix`."""
+    return str(settings.get("prefix", PREFIX)) + (f"{namespace}/" if namespace else "")
+
+
+def is_in_task() -> bool:
+    """Whether the caller is a task that a worker runs."""
+    return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
 
 
 def masked(url: str) -> str:

@@ -49,6 +49,8 @@ class ReplidictTransport(virtual.Transport):
         super().__init__(client, **kwargs)
         self.listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = {}
         """The listeners of each queue, by exchange and pattern."""
+        self.accepts_acks_after_loss = False
+        """Whether a lost message can still be acknowledged after its channel was closed."""
         self._pid = os.getpid()
         self._woken = threading.Event()
         self._is_interrupted = False

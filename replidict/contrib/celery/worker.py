@@ -45,6 +45,9 @@ class ConsumerStep(bootsteps.StartStopStep):
     @override
     def start(self, consumer: Any) -> None:
         self._loop_thread = threading.get_ident()
+        # gevent's pool also acknowledges the tasks that it cancels, and those must run again.
+        cancels = consumer.app.conf.worker_cancel_long_running_tasks_on_connection_loss
+        consumer.connection.transport.accepts_acks_after_loss = not cancels
 
     @override
     def info(self, consumer: Any) -> dict[str, Any]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import copy
 import sys
+from contextlib import contextmanager
 
 import pytest
 from celery import exceptions
+from celery._state import _task_stack
 from celery.app.task import Context
 
+from replidict import DictFull, NotCommitted, ReplicatedDict
 from replidict.contrib.celery import waiting
 from replidict.contrib.celery.site import site_of
 from tests.contrib.celery.shop import TIMEOUT, app_for
@@ -25,6 +28,16 @@ def finish_part(app, index, result=None):
     callback = app.signature("total", task_id="callback")
     request = Context(id=f"part-{index}", group="chord", group_index=index, chord=callback)
     app.backend.mark_as_done(request.id, index if result is None else result, request)
+
+
+@contextmanager
+def running(task):
+    task.push_request(called_directly=False)
+    _task_stack.push(task)
+    try:
+        yield
+    finally:
+        _task_stack.pop()
 
 
 def callbacks(app):
@@ -126,6 +139,42 @@ def test_a_chord_survives_the_worker_of_its_last_part(app, monkeypatch):
         finish_part(app, 0)
     finish_part(app, 0)
     assert callbacks(app) == [[0]]
+
+
+def test_a_failed_cleanup_does_not_repeat_the_callback(node, app, monkeypatch):
+    """The worker tries again to remove the chord, for instance with a new token."""
+
+    def refuse(*_):
+        monkeypatch.undo()
+        raise NotCommitted("the connection has ended")
+
+    app.backend.set_chord_size("chord", 1)
+    monkeypatch.setattr(ReplicatedDict, "delete_many", refuse)
+    finish_part(app, 0)
+    assert callbacks(app) == [[0]] and not node.scan("celery/chords/")
+
+
+@pytest.mark.parametrize("node", [2**20], indirect=True)
+def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
+    """Chords finish after `delay` was refused. Retries and results fit even if a task has sent all that it can."""
+    app, large = app_for(token_url), "x" * 5000
+
+    def flood():
+        with pytest.raises(DictFull):
+            for _ in range(1000):
+                app.send_task("total", [large], queue="backlog")
+
+    app.backend.set_chord_size("chord", 1)
+    flood()
+    with running(app.tasks["total"]):
+        finish_part(app, 0, large)
+        assert callbacks(app) == [[large]]
+        flood()
+        app.send_task("total", [large], retries=1)
+        app.backend.mark_as_done("task", large)
+    node.queue("celery/queues/backlog/").destroy()
+    app.send_task("total", [1])
+    assert callbacks(app) == [large, 1]
 
 
 def test_a_slow_chord_keeps_its_first_parts(node, app):

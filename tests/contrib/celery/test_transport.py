@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from celery.exceptions import ImproperlyConfigured
@@ -17,7 +18,9 @@ from replidict.api.for_adapters import NewValues, announce
 from replidict.contrib import opened
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler, channel
-from replidict.copy import locks
+from replidict.contrib.celery.worker import ConsumerStep
+from replidict.copy import leases, locks
+from replidict.machine.commands import EndLeases
 from replidict.operations import prefetch
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
@@ -149,6 +152,32 @@ def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection)
         receiver.next()
 
 
+@pytest.mark.parametrize("loss", ["unnoticed", "noticed", "closed", "cancelled", "outage"])
+def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection, monkeypatch, loss):
+    """A task that blocks its worker for longer than the ttl would otherwise run for ever. But a task that Celery has
+    cancelled must run again, and so must one whose result an outage may have cost."""
+    monkeypatch.setattr(leases, "blame_pause", lambda *_: None if loss == "outage" else "of a pause")
+    app = app_for(token_url, worker_cancel_long_running_tasks_on_connection_loss=loss == "cancelled")
+    consumer = Mock(app=app, connection=connection)
+    ConsumerStep(consumer).start(consumer)
+    send(connection, "a", 1, 2)
+    done, _ = (connection.default_channel.basic_get("a") for _ in range(2))
+    copy = copy_of(d := connection.transport.site.open())
+    if loss == "unnoticed":
+        end, flush = EndLeases([*copy.leases._held]), done.channel._prefetcher._send
+        copy.call(
+            lambda: (copy.leases.submit_until_applied(end), done.ack(), flush(), copy.leases.elapse(600))
+        ).result()
+    else:
+        copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
+        if loss != "noticed":
+            connection.collect()
+        done.ack()
+    d["celery/later"] = 1
+    left = [1, 2] if loss in ("cancelled", "outage") else [2]
+    wait_until(lambda: [job.number for job in node.queue("celery/queues/a/").scan()] == left, "only these are left")
+
+
 def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
     """A cache that needs a larger copy replaces the process's dict, but the old one stays open for its consumer."""
     monkeypatch.setattr(opened, "GRACE", 0.001)
@@ -278,9 +307,18 @@ def test_credentials_are_not_shown():
     assert app.connection().as_uri() == app.backend.as_uri() == "replidict://?connect=db-a:7000,db-b:7000&secret=**"
 
 
-def test_beat_uses_the_url_of_the_broker(node, url):
-    """Its keys are under the URL's prefix."""
-    scheduler = Scheduler(app_for(f"{url}&prefix=own/&max_bytes=1MiB"))
+@pytest.mark.parametrize(("options", "prefix"), [({}, "own/"), ({"global_keyprefix": "staging"}, "own/staging/")])
+def test_beat_uses_the_url_of_the_broker(node, url, options, prefix):
+    """Its keys are under the broker's prefix. Otherwise, two deployments of an app would elect only one sender."""
+    scheduler = Scheduler(app_for(f"{url}&prefix=own/&max_bytes=1MiB", broker_transport_options=options))
     scheduler.tick()
-    assert "own/shop/sender" in node
+    assert f"{prefix}shop/sender" in node
     scheduler.close()
+
+
+@pytest.mark.parametrize("body", ["tëxt", b"\xff"])
+def test_bodies_need_only_the_codecs_of_every_kombu(connection, body):
+    """The extra allows Celery 5.4, whose kombu may know no other encoding."""
+    send(connection, "a", {"a": body} if isinstance(body, str) else body)
+    message = connection.default_channel.basic_get("a", no_ack=True)
+    assert message.payload in ({"a": body}, body) and message.properties["body_encoding"] in (None, "base64")
