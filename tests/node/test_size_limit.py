@@ -138,8 +138,9 @@ def test_no_write_precedes_the_limit(tmp_path: Path) -> None:
     """The limits follow directly on the entry that raises the level, even if a write is waiting."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0, options=SMALL, timeout=60) as d:
-        d.submit("a", 1)
+        waiting = d.submit("a", 1)
         with open_member(tmp_path, addresses, 1, options=SMALL):
+            waiting.result()
             wait_until(lambda: d.status().max_dict_bytes is not None, "there is a limit")
             node = node_of(d)
             entries = node.call_and_wait(lambda: node.engine.log.entries_from(1, MiB))
