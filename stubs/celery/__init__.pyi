@@ -4,6 +4,7 @@ from typing import Any
 chord: Any
 current_app: Any
 current_task: Any
+version_info: tuple[int, int, int, str, str]
 signals: Any
 
 class Celery:

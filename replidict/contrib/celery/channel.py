@@ -23,7 +23,8 @@ from typing_extensions import override
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
-from replidict.contrib.celery.site import PAGE, Dict, Site, is_in_task, logger
+from replidict.contrib.celery.site import PAGE, Dict, MessageTooLarge, Site, is_in_task, logger
+from replidict.contrib.celery.worker import report_refused_retry
 from replidict.contrib.opened import in_use
 
 Payload: TypeAlias = dict[str, Any]
@@ -229,7 +230,11 @@ class ReplidictChannel(virtual.Channel):
                 self._check_room(d, queue)
             d.queue(self._prefix(queue)).put(text, priority=priority, unique=unique and str(unique))
 
-        self._site.call(put)
+        try:
+            self._site.call(put)
+        except (MessageTooLarge, DictFull, DiskFull) as error:
+            report_refused_retry(message["headers"], error)
+            raise
 
     def _check_room(self, d: Dict, queue: str) -> None:
         """Raise `DictFull` if the room that is left is needed to finish the accepted tasks."""

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import partial, update_wrapper
 from typing import Any
 
-from celery import bootsteps
+from celery import bootsteps, current_task, version_info
 from typing_extensions import override
 
-from replidict.contrib.celery.site import masked
+from replidict.contrib.celery.site import is_in_task, masked
 from replidict.contrib.settings import is_url
 
 
@@ -62,3 +62,13 @@ def _unless_lost(run: Callable[..., object], task: Any, *args: Any) -> None:
     release notices the loss while its pool blocks its loop."""
     if not task.message.channel.has_lost(task.message.delivery_tag):
         run(task, *args)
+
+
+def report_refused_retry(headers: dict[str, Any], error: Exception) -> None:
+    """If a refused message is the running task's retry, mark the task as failed. Before 5.7, Celery drops the task
+    without a result, and its caller would wait for ever."""
+    if version_info >= (5, 7) or not is_in_task():
+        return
+    request = current_task.request
+    if headers.get("id") == request.id and headers.get("retries", 0) > request.retries:
+        current_task.backend.mark_as_failure(request.id, error, request=request, store_result=not request.ignore_result)

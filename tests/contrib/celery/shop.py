@@ -42,6 +42,10 @@ def app_for(url, **settings):
             raise self.retry(countdown=0.01)
         return self.request.retries
 
+    @app.task(name="retry_with_text", shared=False, bind=True)
+    def retry_with_text(self, size):
+        raise self.retry(["x" * size])
+
     @app.task(name="text", shared=False)
     def text(size):
         return "x" * size

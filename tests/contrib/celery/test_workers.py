@@ -86,7 +86,8 @@ def test_control_and_costs(node, url, tmp_path):
         assert median(entries) <= 5  # the cluster's clock adds an entry now and then
 
         large = shop.app.tasks["text"].si(5 * 2**20)
-        for canvas in (large, large | shop.total.s(), chord([large.clone(), note.si(1)], shop.total.s())):
+        retried = shop.app.tasks["retry_with_text"].si(5 * 2**20)
+        for canvas in (retried, large, large | shop.total.s(), chord([large.clone(), note.si(1)], shop.total.s())):
             with pytest.raises(Exception, match="max_value_bytes"):
                 canvas.delay().get(TIMEOUT)
 
