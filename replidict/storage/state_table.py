@@ -151,6 +151,9 @@ PAGE_ROWS = 32
 STEP_BYTES = 256 * 1024
 """The approximate size of a small step, in bytes."""
 
+LARGE_STEP_BYTES = 1024 * 1024
+"""The approximate size of a large step. The node can't send heartbeats while SQLite commits it."""
+
 WHOLE_BYTES = 4 * 1024 * 1024
 """One step writes all buffered changes if the table has at most this many bytes and at most `GATHER_ROWS` rows."""
 
@@ -248,7 +251,7 @@ class StateTable:
 
     def write_large_step(self) -> schema.Applied:
         """As part of the caller's transaction, write many of the oldest changes. Returns the tables' new `Applied`."""
-        return self._move(GATHER_ROWS, GATHER_BYTES, digested=True)
+        return self._move(0, LARGE_STEP_BYTES, digested=True)
 
     def _move(self, least_rows: int, least_bytes: int, *, digested: bool) -> schema.Applied:
         """Write the oldest changes: enough of them to reach both `least_rows` rows and `least_bytes` bytes, or all

@@ -32,6 +32,7 @@ from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import keep_alive
 from replidict.storage import ballast, directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
@@ -357,6 +358,7 @@ class Store:
         # configuration, a restarted node no longer looks for it in the log.
         self.commit()
         while self.table.behind:
+            keep_alive()
             with self._write():
                 with self._transaction():
                     self._move_on(self.table.write_large_step())

@@ -1,6 +1,7 @@
 """However large an entry's effect is, the node's thread keeps showing that it is alive."""
 
 import sys
+from itertools import pairwise
 
 import pytest
 
@@ -61,3 +62,14 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     finally:
         node.call_and_wait(lambda: sys.settrace(None))
     assert max(silences) < 4 * COUNT < sum(silences)
+
+
+def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path):
+    """Under heavy traffic, all members take their snapshots at once, and each has megabytes to write first."""
+    node = copy_of(d)
+    for batch in range(40):
+        d.update({(batch, number): bytes(10_000) for number in range(20)})
+    behind = [node.store.table.bytes_behind]
+    monkeypatch.setattr(node.engine, "keep_alive", lambda: behind.append(node.store.table.bytes_behind))
+    d.backup(tmp_path / "backup")
+    assert max(before - after for before, after in pairwise([*behind, 0])) < 2 * 2**20 < behind[0]
