@@ -45,6 +45,9 @@ SPARE = 0.1
 """The share of its timeout that a write must have left, besides twice the expected latency. If the process has been
 behind for less than the timeout, as after an outage, it is this share of that time."""
 
+STALL, MOST_SPARE = 1.0, 0.3
+"""A short timeout gets a larger share, up to `MOST_SPARE`, so that its writes survive a stall of `STALL` seconds."""
+
 BARELY = 1.25
 """A write of a single burst must have this many times the expected latency left (rule 5)."""
 
@@ -99,7 +102,8 @@ class Congestion:
         when the newest queued write times out."""
         if now >= self.behind_until or since > self._sent_at:
             return False
-        needed = 2 * self._expected + SPARE * min(timeout, now - self._behind_since)
+        share = MOST_SPARE if MOST_SPARE * timeout <= STALL else max(STALL / timeout, SPARE)
+        needed = 2 * self._expected + share * min(timeout, now - self._behind_since)
         if last_deadline < now + needed + QUEUEING and self._dropped_at < self._behind_since:  # rule 5
             needed = BARELY * self._expected
         if is_late := since + timeout < now + needed:
