@@ -3,7 +3,7 @@
     python -m benchmarks.celery_tasks [--systems replidict redis-synced redis] [--concurrency 4] [--chords]
 
 One prefork worker with Celery's default settings runs tasks that do almost nothing. It needs `redis-server` on the
-PATH, and takes under three minutes. `--chords` measures chords of 1,000 and 10,000 parts instead.
+PATH, and takes about five minutes. `--chords` measures chords of 1,000 and 10,000 parts instead.
 """
 
 from __future__ import annotations

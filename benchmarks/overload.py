@@ -2,9 +2,10 @@
 
     python -m benchmarks.overload [--factors 1 2 10] [--ways submit coroutines programs etcd]
 
-One machine can't offer ten times what its own nodes can take. So the nodes run for only a tenth of the time, as under a
-container's CPU limit. The capacity is what they confirm with 256 writes in flight. Meanwhile a quiet program writes
-and holds a lock. It takes under three minutes.
+One machine can't offer ten times what its own nodes can take. So the nodes get a processor of their own, and run for
+only a quarter of the time, as under a container's CPU limit. The capacity is what they confirm with 256 writes in flight,
+on average before and after the flood. Meanwhile a quiet program writes and holds a lock. It needs Linux with two
+processors, and takes about seven minutes.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing import get_context
 from pathlib import Path
+from statistics import fmean
 from time import monotonic, sleep
 from typing import Any
 
@@ -30,19 +32,31 @@ from benchmarks.systems import Cluster, EtcdMember, cluster
 from replidict import LockLost, NotCommitted, ReplicatedDict
 
 WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd"}
-VALUE, IN_FLIGHT, CONNECTIONS = os.urandom(4000), 256, 20
-TIMEOUT, MEASURED = 2.5, 3.0
+VALUE, IN_FLIGHT, CONNECTIONS = os.urandom(15_000), 256, 20
+TIMEOUT, MEASURED = 2.5, 10.0
 """The timeout of a write, in seconds. A flood runs for that long before it is measured for `MEASURED` seconds."""
 
-RUNS, RESTS = 0.004, 0.036
+RUNS, RESTS = 0.005, 0.015
 """For how many seconds at a time the nodes run, and are stopped."""
 
 
 @contextmanager
-def throttled(nodes: Cluster) -> Iterator[None]:
+def pinned(processors: list[int]) -> Iterator[None]:
+    """Keep the threads and processes that are started in this block on these processors."""
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, processors)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
+
+
+@contextmanager
+def throttled(nodes: Cluster, processor: int) -> Iterator[None]:
     done = threading.Event()
 
     def throttle() -> None:
+        os.sched_setaffinity(0, [processor])  # beside the flood, it would be late, and the nodes would run for longer
         while not done.is_set():
             for number, seconds in (signal.SIGSTOP, RESTS), (signal.SIGCONT, RUNS):
                 for member in nodes.members:
@@ -129,20 +143,27 @@ def flood(way: str, address: str, rate: float | None) -> dict[str, float]:
 def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[str]]:
     """Yield a row of the table for each factor."""
     with ExitStack() as stack:
-        nodes = stack.enter_context(cluster(directory, "etcd" if way == "etcd" else "replidict"))
+        processor, *others = sorted(os.sched_getaffinity(0))
+        with pinned([processor]):
+            nodes = stack.enter_context(cluster(directory, "etcd" if way == "etcd" else "replidict"))
+        stack.enter_context(pinned(others))
         leader = nodes.leader()
         status = leader.client.call("status")
         address = leader.endpoint if isinstance(leader, EtcdMember) else status["address"]
         quiet = connect(way, address, stack)
         pool = stack.enter_context(ProcessPoolExecutor(1, get_context("spawn")))
         pool.submit(flood, way, address, None).result()  # a new node is faster, until it has to clean up its log
-        with throttled(nodes):
-            capacity = pool.submit(flood, way, address, None).result()["confirmed"]
+
+        def measure_capacity() -> float:
+            with throttled(nodes, processor):
+                return pool.submit(flood, way, address, None).result()["confirmed"]
+
+        capacities = [measure_capacity()]
         for number, factor in enumerate(factors):
             stack.enter_context(suppress(LockLost))  # the table reports it
             held = None if way == "etcd" else stack.enter_context(quiet.lock(f"quiet {number}", ttl=3))
-            with throttled(nodes):
-                running, outcomes = pool.submit(flood, way, address, factor * capacity), []
+            with throttled(nodes, processor):
+                running, outcomes = pool.submit(flood, way, address, factor * capacities[-1]), []
                 while not running.done():
                     outcomes.append(outcome_of(quiet.submit("quiet", b"")))
                     sleep(0.1)
@@ -150,6 +171,8 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
                 quiet.submit("quiet", b"").exception()
                 afterwards = monotonic() - began
             found, before, status = running.result(), status, nodes.leader().client.call("status")
+            capacities.append(measure_capacity())
+            capacity = fmean(capacities[-2:])
             yield [
                 WAYS[way],
                 f"{factor:g} x {capacity:,.0f}",
@@ -165,9 +188,7 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--factors", type=float, nargs="+", default=[1, 2, 10], help="of the capacity; 0 measures it again"
-    )
+    parser.add_argument("--factors", type=float, nargs="+", default=[1, 2, 10], help="of the capacity")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the nodes keep their files meanwhile")
     arguments = parser.parse_args()

@@ -61,4 +61,4 @@ def measure(settings: Settings) -> Measured:
     yield from measure_writes(settings, keys)
 
 
-BENCHMARK = Benchmark("quotas", "Evicting writes, and quotas over a million keys", measure, by_default=False)
+BENCHMARK = Benchmark("quotas", "Evicting writes, and quotas over a million keys", measure)

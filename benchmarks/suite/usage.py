@@ -31,4 +31,4 @@ def measure(settings: Settings) -> Measured:
     yield Note("otherwise: the longest write in up to five seconds without `usage`")
 
 
-BENCHMARK = Benchmark("usage", "usage() of a million keys, three nodes", measure, by_default=False)
+BENCHMARK = Benchmark("usage", "usage() of a million keys, three nodes", measure)
