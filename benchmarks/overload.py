@@ -3,9 +3,9 @@
     python -m benchmarks.overload [--factors 1 2 10] [--ways submit coroutines programs etcd]
 
 One machine can't offer ten times what its own nodes can take. So the nodes get a processor of their own, and run for
-only a quarter of the time, as under a container's CPU limit. The capacity is what they confirm with 256 writes in flight,
-on average before and after the flood. Meanwhile a quiet program writes and holds a lock. It needs Linux with two
-processors, and takes about seven minutes.
+only a quarter of the time, as under a container's CPU limit. The capacity is what they confirm with 256 writes in
+flight, on average before and after the flood. Meanwhile a quiet program writes and holds a lock. It needs Linux with
+two processors, and takes about seven minutes.
 """
 
 from __future__ import annotations
