@@ -13,6 +13,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from itertools import chain, islice
+from time import perf_counter
 from typing import TypeVar
 
 import msgspec
@@ -23,13 +24,17 @@ from replidict.machine.outcomes import Item
 from replidict.machine.queues import JOB_BYTES
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import yield_gil
+from replidict.runtime.long_work import in_parts
 
 Element = TypeVar("Element")
 
-PIECE = 250
-"""How many keys or groups are handled before other threads get the GIL, which a write needs many times."""
+TURN = 0.0003
+"""After how many seconds other threads get the GIL, which a write needs many times. A fixed number of keys would take
+longer on a slow machine, where the leader would then count as busy, and hand over."""
 
-KEYS_PER_BUCKET, GROUPS_PER_BLOCK = 1000, 16
+KEYS_PER_BUCKET = 500
+GROUPS_PER_BLOCK = 16
+GROUPS_PER_ROW = 250
 
 
 class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
@@ -52,20 +57,19 @@ def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | No
         buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
     del items  # until now, each write has had to keep the old value
     runs = []
-    for bucket in filter(None, buckets):
+    for bucket in _sharing_gil(filter(None, buckets)):
         runs.append(_packed(sorted(_add_up(_decode_lines(bucket)))[: query.limit]))
         bucket.clear()
-        yield_gil()
-    groups = islice(heapq.merge(*runs), query.limit)
-    return Answer(rows=[Row(b"", msgspec.msgpack.encode(piece), 0, 0) for piece in _in_pieces(groups)])
+    groups = _sharing_gil(islice(heapq.merge(*runs), query.limit))
+    parts = in_parts(groups, lambda _: 1, GROUPS_PER_ROW)
+    return Answer(rows=[Row(b"", msgspec.msgpack.encode(part), 0, 0) for part in parts])
 
 
 def groups_in(answer: Answer) -> Iterator[tuple[str, int, int]]:
     """Yield the prefix, the number of keys and the size of each group in an answer."""
-    for row in answer.rows:
+    for row in _sharing_gil(answer.rows):
         for group in _decode_groups(row.value):
             yield unpack_text(group.prefix), group.keys, -group.negated_bytes
-        yield_gil()
 
 
 def _count(
@@ -76,40 +80,43 @@ def _count(
     expiring, jobs = machine.coordination.leases.expiring, machine.coordination.queues.jobs
     wanted = under if only is None else only
     recent: dict[str, _Group] = {}
-    for piece in _in_pieces(iter(items.items())):
-        for key, item in piece:
-            text = key if type(key) is str else ""
-            if not text.startswith(wanted):
-                continue
-            prefix = text[: text.find("/", len(under)) + 1] or under
-            if (group := recent.get(prefix)) is None:
-                group = recent[prefix] = _Group(0, pack_text(prefix), 0)
-            size = weigh_key(item.stored_key) + len(item.value)
-            if item.position in expiring:
-                size += expiry_bytes
-            if (job := jobs.get(item.position)) is not None:
-                size += JOB_BYTES + job.text_bytes
-            group.keys += 1
-            group.negated_bytes -= size
-        if len(recent) >= KEYS_PER_BUCKET:
-            yield from recent.values()
-            recent.clear()
+    for key, item in _sharing_gil(items.items()):
+        text = key if type(key) is str else ""
+        if not text.startswith(wanted):
+            continue
+        prefix = text[: text.find("/", len(under)) + 1] or under
+        if (group := recent.get(prefix)) is None:
+            if len(recent) >= KEYS_PER_BUCKET:
+                yield from _sharing_gil(recent.values())
+                recent.clear()
+            group = recent[prefix] = _Group(0, pack_text(prefix), 0)
+        size = weigh_key(item.stored_key) + len(item.value)
+        if item.position in expiring:
+            size += expiry_bytes
+        if (job := jobs.get(item.position)) is not None:
+            size += JOB_BYTES + job.text_bytes
+        group.keys += 1
+        group.negated_bytes -= size
     yield from recent.values()
 
 
 def _add_up(subtotals: list[_Group]) -> Iterable[_Group]:
     totals: dict[bytes, _Group] = {}
-    for group in subtotals:
+    for group in _sharing_gil(subtotals):
         if (total := totals.setdefault(group.prefix, group)) is not group:
             total.keys += group.keys
             total.negated_bytes += group.negated_bytes
     return totals.values()
 
 
-def _in_pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
-    while piece := [*islice(elements, PIECE)]:
-        yield piece
-        yield_gil()
+def _sharing_gil(elements: Iterable[Element]) -> Iterator[Element]:
+    """Iterate, and release the GIL whenever the loop has run for `TURN` seconds."""
+    due = perf_counter() + TURN
+    for element in elements:
+        yield element
+        if perf_counter() >= due:
+            yield_gil()
+            due = perf_counter() + TURN
 
 
 def _packed(groups: list[_Group]) -> Iterator[_Group]:

@@ -1,6 +1,7 @@
 """`usage` adds up the keys by prefix."""
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -46,12 +47,15 @@ def test_many_groups_arrive_whole_and_in_order(tmp_path):
 
 
 def test_writes_continue_and_are_not_counted(d, monkeypatch):
-    """At each pause of the count, one key is removed and another is added."""
-    d.update({f"old/{number}": 0 for number in range(1500)})
+    """The count pauses by the clock, so on a very slow machine after every key. At each pause, one key is removed and
+    another is added."""
+    d.update({f"old/{number}": 0 for number in range(40)})
     before = d.usage()
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 0)
-    monkeypatch.setattr(usage, "yield_gil", lambda: d.set(f"new/{d.revision}", d.sub("old/").popitem()[1]))
-    assert d.usage() == before and len(d.sub("new/")) > 5
+    monkeypatch.setattr(usage, "perf_counter", itertools.count().__next__)
+    monkeypatch.setattr(usage, "yield_gil", lambda: d.set(f"new/{d.revision}", d.pop(next(iter(d)))))
+    assert d.usage() == before
+    assert len(d.sub("new/")) == 40
 
 
 def test_a_token_counts_only_what_it_may_read(tmp_path):
