@@ -68,7 +68,7 @@ def in_microseconds(figures: dict[str, float]) -> dict[str, float]:
 
 
 def complaints(system: str, found: dict[str, Any]) -> Iterator[Note]:
-    """Yield a caveat if some calls failed. The figures don't include those calls."""
+    """Yield a caveat if some calls failed. It is the same in every round, so that it is shown once."""
     if found["errors"]:
-        yield Caveat(f"{system}: {found['errors']} of the calls failed")
-        yield Note(f"{system}: the first error was {found['error']}")
+        yield Caveat(f"{system}: some calls failed, and are not counted")
+        yield Note(f"{system}: {found['errors']} calls failed, and the first error was {found['error']}")

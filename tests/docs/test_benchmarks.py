@@ -243,8 +243,8 @@ def test_failures_are_in_the_report() -> None:
 
 
 def test_the_text_of_an_error_is_not_published() -> None:
-    """Only the number of failed calls stands below a table. The error is a note, which the terminal shows."""
+    """A table only says that calls failed. Their number and the error are a note, which the terminal shows."""
     assert list(complaints("etcd", {"errors": 2, "error": "OSError: why"})) == [
-        Caveat("etcd: 2 of the calls failed"),
-        Note("etcd: the first error was OSError: why"),
+        Caveat("etcd: some calls failed, and are not counted"),
+        Note("etcd: 2 calls failed, and the first error was OSError: why"),
     ]
