@@ -24,7 +24,7 @@ from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
 from replidict.contrib.celery.site import PAGE, Dict, MessageTooLarge, Site, is_in_task, logger
-from replidict.contrib.celery.worker import report_refused_retry
+from replidict.contrib.celery.worker import note_refused_retry
 from replidict.contrib.opened import in_use
 
 Payload: TypeAlias = dict[str, Any]
@@ -233,7 +233,7 @@ class ReplidictChannel(virtual.Channel):
         try:
             self._site.call(put)
         except (MessageTooLarge, DictFull, DiskFull) as error:
-            report_refused_retry(message["headers"], error)
+            note_refused_retry(message["headers"], error)
             raise
 
     def _check_room(self, d: Dict, queue: str) -> None:

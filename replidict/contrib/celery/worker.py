@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial, update_wrapper
 from typing import Any
 
-from celery import bootsteps, current_task, version_info
+from celery import bootsteps, current_task, signals, states, version_info
 from typing_extensions import override
 
 from replidict.contrib.celery.site import is_in_task, masked
@@ -64,11 +64,21 @@ def _unless_lost(run: Callable[..., object], task: Any, *args: Any) -> None:
         run(task, *args)
 
 
-def report_refused_retry(headers: dict[str, Any], error: Exception) -> None:
-    """If a refused message is the running task's retry, mark the task as failed. Before 5.7, Celery drops the task
-    without a result, and its caller would wait for ever."""
+def note_refused_retry(headers: dict[str, Any], error: Exception) -> None:
+    """If a refused message is the running task's retry, remember that for `_fail_if_rejected`. Before 5.7, Celery drops
+    such a task without a result, and its caller would wait for ever."""
     if version_info >= (5, 7) or not is_in_task():
         return
     request = current_task.request
     if headers.get("id") == request.id and headers.get("retries", 0) > request.retries:
-        current_task.backend.mark_as_failure(request.id, error, request=request, store_result=not request.ignore_result)
+        request.replidict_refusal = error
+        signals.task_postrun.connect(_fail_if_rejected)
+
+
+def _fail_if_rejected(task: Any, state: str, **_: Any) -> None:
+    """Handle the signal `task_postrun`. Only now is it known that the task has not caught the error, and the retry has
+    released its connection, which an errback may need."""
+    request = task.request
+    if state == states.REJECTED and (error := request.get("replidict_refusal")) is not None:
+        stores = not request.ignore_result or task.store_errors_even_if_ignored
+        task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)

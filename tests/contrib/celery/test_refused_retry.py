@@ -1,24 +1,39 @@
 """Before 5.7, Celery drops a task whose retry is refused. This tests the remedy with whichever version is installed."""
 
 import pytest
-from celery._state import _task_stack
+from celery.app.trace import build_tracer
 from celery.exceptions import Reject
 
 from replidict.contrib.celery import worker
 from tests.contrib.celery.shop import shop_at
 
 
-@pytest.mark.parametrize(("version", "state"), [((5, 6), "FAILURE"), ((5, 7), "PENDING")])
-def test_a_refused_retry_fails_the_task_unless_celery_will(url, tmp_path, monkeypatch, version, state):
+@pytest.mark.parametrize(
+    ("version", "catches", "options", "state"),
+    [
+        ((5, 6), False, {}, "FAILURE"),
+        ((5, 6), False, {"ignore_result": True, "store_errors_even_if_ignored": True}, "FAILURE"),
+        ((5, 6), True, {}, "SUCCESS"),
+        ((5, 7), False, {}, "PENDING"),
+    ],
+)
+def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, version, catches, options, state):
+    """Its errback is sent, too, even if the pool has one connection. Neither happens if the task catches the error, or
+    if Celery's worker will do it."""
     monkeypatch.setattr(worker, "version_info", version)
     with shop_at(tmp_path, url) as shop:
-        task = shop.app.tasks["retry_with_text"]
-        task.push_request(id="refused", args=[], kwargs={}, called_directly=False)
-        _task_stack.push(task)
-        try:
-            with pytest.raises(Reject, match="max_value_bytes"):
-                task.run(5 * 2**20)
-        finally:
-            _task_stack.pop()
-            task.pop_request()
+        shop.app.conf.broker_pool_limit = 1
+
+        @shop.app.task(name="too large", bind=True, shared=False, lazy=False, **options)
+        def task(self, text):
+            try:
+                raise self.retry(["x" * 5 * 2**20])
+            except Reject:
+                if not catches:
+                    raise
+
+        errback = shop.app.tasks["total"].si(0)
+        request = {"id": "refused", "delivery_info": {}, "errbacks": [errback], "ignore_result": task.ignore_result}
+        build_tracer(task.name, task, app=shop.app)("refused", [""], {}, request)
         assert shop.app.AsyncResult("refused").state == state
+        assert len(node.sub("celery/queues/")) == (state == "FAILURE")
