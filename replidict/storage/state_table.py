@@ -263,6 +263,8 @@ class StateTable:
         keys = self._gathered[-1][1].keys
         # Estimate the table's size from the average size of the changed rows.
         whole = keys <= GATHER_ROWS and keys * self.bytes_behind <= WHOLE_BYTES * self._rows
+        if digested and self.bytes_behind > WHOLE_BYTES:  # many small rewrites can hide large values from the estimate
+            whole = False
         count, pages = (len(self._gathered), 0) if whole else self._plan_step(least_rows, least_bytes)
         terms, taken, rows = zip(*islice(self._gathered, count), strict=True)
         changes = Changes()

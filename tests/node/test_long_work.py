@@ -64,12 +64,15 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     assert max(silences) < 4 * COUNT < sum(silences)
 
 
-def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path):
-    """Under heavy traffic, all members take their snapshots at once, and each has megabytes to write first."""
+@pytest.mark.parametrize(("counters", "most_mib"), [(0, 2), (100, 4)])
+def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, counters, most_mib):
+    """Under heavy traffic, all members take their snapshots at once, and each has megabytes to write first. Counters
+    that are rewritten in between make the average row look small."""
     node = copy_of(d)
     for batch in range(40):
         d.update({(batch, number): bytes(10_000) for number in range(20)})
+        d.update(dict.fromkeys(range(counters), batch))
     behind = [node.store.table.bytes_behind]
     monkeypatch.setattr(node.engine, "keep_alive", lambda: behind.append(node.store.table.bytes_behind))
     d.backup(tmp_path / "backup")
-    assert max(before - after for before, after in pairwise([*behind, 0])) < 2 * 2**20 < behind[0]
+    assert max(before - after for before, after in pairwise([*behind, 0])) <= most_mib * 2**20 < behind[0]
