@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 import tempfile
@@ -137,4 +138,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    # Without cached bytecode, every node would compile its modules, which adds to its startup time and its memory.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.exit(main())
