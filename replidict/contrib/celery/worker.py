@@ -75,10 +75,10 @@ def note_refused_retry(headers: dict[str, Any], error: Exception) -> None:
         signals.task_postrun.connect(_fail_if_rejected)
 
 
-def _fail_if_rejected(task: Any, state: str, **_: Any) -> None:
+def _fail_if_rejected(task: Any, state: str, retval: Any, **_: Any) -> None:
     """Handle the signal `task_postrun`. Only now is it known that the task has not caught the error, and the retry has
     released its connection, which an errback may need."""
     request = task.request
-    if state == states.REJECTED and (error := request.get("replidict_refusal")) is not None:
+    if state == states.REJECTED and not retval.requeue and (error := request.get("replidict_refusal")) is not None:
         stores = not request.ignore_result or task.store_errors_even_if_ignored
         task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)

@@ -9,15 +9,16 @@ from tests.contrib.celery.shop import shop_at
 
 
 @pytest.mark.parametrize(
-    ("version", "catches", "options", "state"),
+    ("version", "handling", "options", "state"),
     [
-        ((5, 6), False, {}, "FAILURE"),
-        ((5, 6), False, {"ignore_result": True, "store_errors_even_if_ignored": True}, "FAILURE"),
-        ((5, 6), True, {}, "SUCCESS"),
-        ((5, 7), False, {}, "PENDING"),
+        ((5, 6), "raise", {}, "FAILURE"),
+        ((5, 6), "raise", {"ignore_result": True, "store_errors_even_if_ignored": True}, "FAILURE"),
+        ((5, 6), "return", {}, "SUCCESS"),
+        ((5, 6), "requeue", {}, "PENDING"),
+        ((5, 7), "raise", {}, "PENDING"),
     ],
 )
-def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, version, catches, options, state):
+def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, version, handling, options, state):
     """Its errback is sent, too, even if the pool has one connection. Neither happens if the task catches the error, or
     if Celery's worker will do it."""
     monkeypatch.setattr(worker, "version_info", version)
@@ -28,9 +29,9 @@ def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, versio
         def task(self, text):
             try:
                 raise self.retry(["x" * 5 * 2**20])
-            except Reject:
-                if not catches:
-                    raise
+            except Reject as error:
+                if handling != "return":
+                    raise Reject(error, requeue=handling == "requeue") from None
 
         errback = shop.app.tasks["total"].si(0)
         request = {"id": "refused", "delivery_info": {}, "errbacks": [errback], "ignore_result": task.ignore_result}
