@@ -20,6 +20,7 @@ COMMITS = {
     "0.3.0": "02fc9c0849fc68b259d6f9eef61139e0f55ffd67",
     "0.4.0": "28706f42c97446c8ba3baaecac1937fe4eed8ffb",
     "0.5.0": "70c87fb341f7ff9ce6305d67f11daa365a5c46b6",
+    "0.6.0": "a6ddc6bfc60dd98aa01183d33c1339d81095d2c5",
 }
 ROOT = Path(__file__).parents[2]
 
