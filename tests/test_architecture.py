@@ -311,7 +311,8 @@ def test_windows_can_import_it() -> None:
 
 
 def test_no_pickle() -> None:
-    """No module uses pickle, or anything else that could run code from the network or from disk (promise 7)."""
+    """No module uses pickle, or anything else that could run code from the network or from disk
+    (guarantee: Protected)."""
     banned = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "pysyncobj.pickle"}
     wrong = []
     for module in modules():
@@ -328,7 +329,7 @@ def test_engine_alone_knows_private_names() -> None:
 
 
 def test_the_state_machine_knows_no_outside() -> None:
-    """The state machine imports no clock, no randomness, no threads and no I/O (promise 5)."""
+    """The state machine imports no clock, no randomness, no threads and no I/O (guarantee: Identical everywhere)."""
     for module in (each for each in modules() if folder_of(each) == "machine"):
         own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}

@@ -165,7 +165,8 @@ def assert_same(d: Dict, model: dict[Any, Any]) -> None:
 
 
 def test_like_dict(tmp_path: Path) -> None:
-    """After any calls, results, exceptions and content are those of `dict`, also after reopening (promises 4, 6, 9)."""
+    """After any calls, results, exceptions and content are those of `dict`, also after reopening
+    (guarantees: Atomic, Type-preserving, Identical everywhere)."""
     opened = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
 
     @settings(max_examples=120)
@@ -380,7 +381,8 @@ def test_large_results_are_not_kept_after_closing(tmp_path: Path) -> None:
 
 
 def test_many_keys_go_in_order(tmp_path: Path) -> None:
-    """A write above `max_command_bytes` becomes several commands, in order. Others are one command (promise 4)."""
+    """A write above `max_command_bytes` becomes several commands, in order. Others are one command
+    (guarantee: Atomic)."""
     options = Options(durability="process", max_command_bytes=1000)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d:
         d.update((number, b"v" * 97) for number in range(9))
@@ -501,7 +503,7 @@ def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> 
 
 
 def test_reads_return_fresh_copies(d: Dict) -> None:
-    """Changing a value after it was read or written doesn't change the dict (promise 6)."""
+    """Changing a value after it was read or written doesn't change the dict (guarantee: Type-preserving)."""
     value = {"list": [1], "set": {1}, "dict": {"a": [2]}}
     kept = {"list": [1], "set": {1}, "dict": {"a": [2]}}
     d["v"] = value
@@ -646,7 +648,7 @@ SO_FAR = "the first 2 of the 3 entries of this call are stored"
 )
 def test_a_large_update_in_part(error: ReplidictError, message: str) -> None:
     """If only some commands of a large update were applied, the error says how many entries are certainly stored. If
-    none were, the error is unchanged (promise 3)."""
+    none were, the error is unchanged (guarantee: Exactly once)."""
     operations = operations_of(Options(max_command_bytes=6))
     steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
@@ -710,7 +712,7 @@ def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
 
 def test_the_size_of_a_removal() -> None:
     """A command that removes keys is not larger than `max_command_bytes`, although it contains each key twice, because
-    nodes accept only a little more (promise 4)."""
+    nodes accept only a little more (guarantee: Atomic)."""
     operations = operations_of(Options(max_command_bytes=100_000))
     for prepared, _ in operations.delete_many([f"{number:09999}" for number in range(7)], 5.0):
         assert prepared.before is not None
@@ -735,7 +737,7 @@ def test_the_time_of_an_update_begins_when_it_is_encoded() -> None:
 
 def test_iteration_sees_one_moment(d: Dict) -> None:
     """An iterator returns what the dict contained when it was created, whatever is written meanwhile, and even if the
-    dict is closed (promise 9)."""
+    dict is closed (guarantee: Identical everywhere)."""
     before = {number: [number] for number in range(10)}
     d.update(before)
     keys, values, items, backwards = iter(d), iter(d.values()), iter(d.items()), reversed(d)

@@ -1,5 +1,5 @@
-"""Keys expire on real nodes, and never early, even if leaders and processes fail (promise 11). Leases are renewed by
-the node, and their keys end with them."""
+"""Keys expire on real nodes, and never early, even if leaders and processes fail (guarantee: Safe expiry and locks).
+Leases are renewed by the node, and their keys end with them."""
 
 from __future__ import annotations
 

@@ -617,7 +617,7 @@ def times_out(error: type[Exception], seconds: float) -> Iterator[None]:
 
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
     """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
-    timeout (promise 3)."""
+    timeout (guarantee: Exactly once)."""
     with _without_quorum(tmp_path, timeout=0.15) as lone:
         for call in WRITES.values():
             with times_out(NotCommitted, 0.15):
@@ -657,7 +657,7 @@ def test_timeout_zero_where_all_is_well(any_dict: Dict) -> None:
 
 def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
     """If the majority is lost after a write was sent, the write raises `OutcomeUnknown`, because it may still be
-    committed. It does so within its timeout, or when its node is closed (promise 3)."""
+    committed. It does so within its timeout, or when its node is closed (guarantee: Exactly once)."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
@@ -729,14 +729,14 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
 
 
 def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it (promise
-    8)."""
+    """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it
+    (guarantee: Fail-stop)."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
         monkeypatch.setattr(copy_of(leader).store, "commit", Mock(side_effect=StorageError("the disk is gone")))
         with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
-            leader["b"] = 2  # other nodes may have the entry (promise 3)
+            leader["b"] = 2  # other nodes may have the entry (guarantee: Exactly once)
         wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
         with pytest.raises(StorageError, match=r"^the disk is gone"):
             leader["b"] = 3

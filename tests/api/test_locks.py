@@ -1,5 +1,5 @@
 """Locks, semaphores and leader election on real nodes: there is one holder at a time, and it learns if it loses the
-lock (promise 12)."""
+lock (guarantee: Safe expiry and locks)."""
 
 from __future__ import annotations
 

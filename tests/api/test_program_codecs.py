@@ -1,5 +1,5 @@
 """A program's own codec never runs while a command is applied. So if it behaves differently on one machine, the others
-are not affected (promises 4 and 5)."""
+are not affected (guarantees: Atomic, Identical everywhere)."""
 
 from __future__ import annotations
 

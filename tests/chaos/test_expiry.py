@@ -66,7 +66,7 @@ def test_leases_that_end_wrongly_are_found() -> None:
 
 def test_a_short_run(tmp_path: Path) -> None:
     """While leaders are killed and paused, no key expires early, every key expires, and the leases of living processes
-    last (promise 11)."""
+    last (guarantee: Safe expiry and locks)."""
     summary = expiry.run(tmp_path, seconds=4.0, ttls=(0.5, 1.0), paused=0.7, late_allowed=True)
     assert summary["violations"] == []
     assert summary["keys with a ttl"] > 15 and summary["kills of the leader"] >= 1

@@ -58,7 +58,7 @@ def test_hand_overs_are_timed() -> None:
 
 def test_a_short_run(tmp_path: Path) -> None:
     """The leader is killed, and another process is paused for longer than the ttl. No lock ever has two holders, no
-    write of a former holder is accepted, and no lock or lease remains (promise 12)."""
+    write of a former holder is accepted, and no lock or lease remains (guarantee: Safe expiry and locks)."""
     plan = ["kill the leader", "pause one"]
     summary = locks.run(tmp_path, seconds=0, seed=1, plan=plan, ttl=1.0, late_allowed=True)
     assert summary["violations"] == []

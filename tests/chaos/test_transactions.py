@@ -66,14 +66,15 @@ def test_wrong_counters_are_found() -> None:
 
 def test_a_short_run_of_transactions(tmp_path: Path) -> None:
     """The leader is killed. In every state on every node the sum of all accounts is the same, each transfer is applied
-    once or never, and no duty or seat is given away twice (promise 13)."""
+    once or never, and no duty or seat is given away twice (guarantee: Serializable)."""
     summary = transactions.run(tmp_path, seconds=0, seed=1, plan=["kill the leader"])
     assert summary["violations"] == []
     assert summary["transfers done"] > 20 and all(summary["states looked at"].values())
 
 
 def test_a_short_run_of_increments(tmp_path: Path) -> None:
-    """The leader is killed, and then two nodes. Each increment of the 64 threads counts once (promise 3)."""
+    """The leader is killed, and then two nodes. Each increment of the 64 threads counts once
+    (guarantee: Exactly once)."""
     summary = increment.run(tmp_path, seconds=0, seed=1, plan=["kill the leader", "kill two"])
     assert summary["violations"] == []
     assert all(counter["acknowledged"] > 100 for counter in summary["counters"].values())

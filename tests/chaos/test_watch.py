@@ -91,7 +91,7 @@ def test_wrong_writes_are_found() -> None:
 
 def test_a_short_run(tmp_path: Path) -> None:
     """A node is killed and replaced. Every watcher, in the process or over HTTP, gets every change once, whole and in
-    order (promise 10)."""
+    order (guarantee: No missed changes)."""
     summary = watch.run(tmp_path, seconds=0, seed=1, plan=["replace one"])
     assert summary["violations"] == []
     assert summary["commands"] > 50 and summary["changes delivered"] > 250

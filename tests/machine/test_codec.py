@@ -1,5 +1,5 @@
-"""The codec keeps values faithfully (promise 6), without pickle (promise 7), by the rules of
-`replidict.machine.codec`."""
+"""The codec keeps values faithfully (guarantee: Type-preserving), without pickle (guarantee: Protected), by the rules
+of `replidict.machine.codec`."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ tz: Any = import_module("dateutil.tz")
 
 @given(values)
 def test_round_trip(value: Any) -> None:
-    """A decoded value equals the original, and has the same types at every level (promise 6). The same value always
-    gives the same bytes, even after a round trip (rule 2)."""
+    """A decoded value equals the original, and has the same types at every level (guarantee: Type-preserving). The same
+    value always gives the same bytes, even after a round trip (rule 2)."""
     assert same(decode(encode(value)), value)
     assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
 
 
 @given(keys)
 def test_key_round_trip(key: Any) -> None:
-    """A decoded key equals the original, has the same types (promise 6), and finds the same item."""
+    """A decoded key equals the original, has the same types (guarantee: Type-preserving), and finds the same item."""
     back = decode_key(encode_key(key))
     assert same(back, key)
     assert {key: "found"}[back] == "found"
@@ -166,7 +166,8 @@ Point = namedtuple("Point", "x y")
     ],
 )
 def test_refused(value: Any, words: list[str]) -> None:
-    """A value that can't be kept is refused, and the error says what it is, where, and what to do (promise 6)."""
+    """A value that can't be kept is refused, and the error says what it is, where, and what to do
+    (guarantee: Type-preserving)."""
     with pytest.raises(EncodingError) as caught:
         encode(value)
     for word in words:

@@ -1,4 +1,5 @@
-"""Ttls, leases, locks and fences of the state machine, compared with a simple model (promises 11 and 12)."""
+"""Ttls, leases, locks and fences of the state machine, compared with a simple model
+(guarantee: Safe expiry and locks)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether keys or values are equal doesn't depend on the machine and its settings (promise 5)."""
+"""Whether keys or values are equal doesn't depend on the machine and its settings (guarantee: Identical everywhere)."""
 
 from __future__ import annotations
 
@@ -70,7 +70,8 @@ def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
 
 
 def test_a_trap_of_this_machine_makes_no_difference() -> None:
-    """A program may trap operations that mix floats and `Decimal`. Its keys still have the same places (promise 5)."""
+    """A program may trap operations that mix floats and `Decimal`. Its keys still have the same places
+    (guarantee: Identical everywhere)."""
     key = encode_key(("price", Decimal("0.1")))
     expected = canonical_key(key)
     with localcontext() as context:
@@ -181,7 +182,8 @@ def applied(prepare: str, *flags: str, **environment: str) -> str:
     ],
 )
 def test_settings_do_not_matter(prepare: str, flags: list[str], environment: dict[str, str]) -> None:
-    """With any settings of the interpreter, a log gives the same results, keys, values and sessions (promise 5)."""
+    """With any settings of the interpreter, a log gives the same results, keys, values and sessions
+    (guarantee: Identical everywhere)."""
     expected = applied("", PYTHONHASHSEED="1")
     assert "error" not in expected
     assert applied(prepare, *flags, **environment) == expected

@@ -1,4 +1,5 @@
-"""Three nodes are one dict, whichever of them is asked, and whichever is missing (promises 1 to 4, 9)."""
+"""Three nodes are one dict, whichever of them is asked, and whichever is missing
+(guarantees: Durable, Linearizable, Exactly once, Atomic, Identical everywhere)."""
 
 from __future__ import annotations
 
@@ -99,7 +100,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
 
 
 def test_linearizable_reads_see_what_returned_before(nodes: list[Dict]) -> None:
-    """Linearizable reads and barriers on any node see all writes that returned on another (promise 2)."""
+    """Linearizable reads and barriers on any node see all writes that returned on another (guarantee: Linearizable)."""
     for number in range(20):
         writer, reader, other = nodes[number % 3], nodes[(number + 1) % 3], nodes[(number + 2) % 3]
         revision = writer.set("n", number)
@@ -161,7 +162,7 @@ def open_all(root: Path, addresses: list[str], stack: ExitStack) -> list[Dict]:
 
 
 def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
-    """A restart of all nodes keeps the values, their order, the revisions and the node ids (promise 1)."""
+    """A restart of all nodes keeps the values, their order, the revisions and the node ids (guarantee: Durable)."""
     addresses = free_addresses(3)
     nodes = open_all(tmp_path, addresses, stack)
     for number in range(30):

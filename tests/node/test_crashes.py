@@ -15,7 +15,8 @@ pytestmark = pytest.mark.slow
 
 def test_kills_under_load(tmp_path: Path) -> None:
     """One node, the leader, two nodes and all nodes are killed while every node takes writes. Each acknowledged write
-    is on every node exactly once, the nodes are equal, and the histories are linearizable (promises 1 to 3)."""
+    is on every node exactly once, the nodes are equal, and the histories are linearizable
+    (guarantees: Durable, Linearizable, Exactly once)."""
     plan = ["kill one", "kill the leader", "kill all", "kill two"]
     found = writes.run(tmp_path, seconds=0, seed=1, plan=plan)
     assert found["violations"] == []

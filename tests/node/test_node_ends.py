@@ -20,7 +20,7 @@ from tests.support.internals import copy_of
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
 def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
     """The write is not acknowledged, the node stops and says so, and `close` returns. If the error does not occur when
-    the node is opened again, it has the write (promises 5 and 8)."""
+    the node is opened again, it has the write (guarantees: Identical everywhere, Fail-stop)."""
     d = ReplicatedDict[str, Any](tmp_path)
     d["k"] = 1
     assert d.submit("other", 1).result(10) == 2

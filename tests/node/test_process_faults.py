@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3], ids=["one node", "three nodes"])
 def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) -> None:
     """Values are refused while there is still enough room to open the nodes, read and delete. Deleting makes room for
-    new values, again and again, and nothing that was acknowledged is lost (promises 1 and 8)."""
+    new values, again and again, and nothing that was acknowledged is lost (guarantees: Durable, Fail-stop)."""
     addresses = free_addresses(count)
     with ExitStack() as ends:
         nodes = []

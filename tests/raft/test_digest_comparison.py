@@ -1,4 +1,5 @@
-"""A member whose state differs is found and stops (promise 5). These tests change rows or commands of whole nodes."""
+"""A member whose state differs is found and stops (guarantee: Identical everywhere). These tests change rows or
+commands of whole nodes."""
 
 from __future__ import annotations
 

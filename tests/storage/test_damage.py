@@ -1,4 +1,5 @@
-"""A node whose files are damaged, truncated or outdated is refused, or still has all its data (promise 8)."""
+"""A node whose files are damaged, truncated or outdated is refused, or still has all its data
+(guarantee: Fail-stop)."""
 
 from __future__ import annotations
 
@@ -66,7 +67,7 @@ def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, .
 
 
 def test_a_killed_node_is_whole(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
-    """A killed node has all its data if nothing is damaged (promise 1)."""
+    """A killed node has all its data if nothing is damaged (guarantee: Durable)."""
     assert verdict(image(victim[0], tmp_path / "n"), victim[1]) == "whole"
 
 
@@ -199,7 +200,7 @@ def fill_up(filler: Path) -> None:
 
 def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     """A node refuses values while its disk still has some room. When other files take the rest, the node can still be
-    read, opened again, and emptied (promise 8)."""
+    read, opened again, and emptied (guarantee: Fail-stop)."""
     path, filler = small_disk / "n", small_disk / "filler"
     stored: dict[str, str] = {}
     with ReplicatedDict[str, str](path) as opened:

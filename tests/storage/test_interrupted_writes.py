@@ -1,4 +1,5 @@
-"""An exception at any point of a write stops the store, and no acknowledged write is lost (promises 1 and 8)."""
+"""An exception at any point of a write stops the store, and no acknowledged write is lost
+(guarantees: Durable, Fail-stop)."""
 
 from __future__ import annotations
 
@@ -150,8 +151,8 @@ def after(path: Path) -> dict[Any, Any]:
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement(base: Path, kind: str) -> None:
     """If any statement fails, the store executes no other, not even when it is closed. The file can be opened again,
-    and contains every acknowledged write (promises 1 and 8). That is also true if the process is killed at that
-    moment."""
+    and contains every acknowledged write (guarantees: Durable, Fail-stop). That is also true if the process is killed
+    at that moment."""
     total = statements(base / "whole")
     assert total > 60
     for number, make_error, when in cases(kind, total):

@@ -12,7 +12,7 @@ from tests.simulator import divergence_scenarios as stories
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@mutant("promise 5", scenario=stories.a_follower_applies_in_another_way)
+@mutant("Identical everywhere", scenario=stories.a_follower_applies_in_another_way)
 def compare_digests() -> Replacements:
     """A node that applied a command differently from the others continues, and differs for ever."""
 
@@ -22,7 +22,7 @@ def compare_digests() -> Replacements:
     yield DigestComparison, "question", question
 
 
-@mutant("promise 5", scenario=stories.a_row_of_a_follower_is_flipped)
+@mutant("Identical everywhere", scenario=stories.a_row_of_a_follower_is_flipped)
 def tell_who_differs() -> Replacements:
     """The leader knows that a follower differs, but doesn't tell it."""
 
@@ -32,7 +32,7 @@ def tell_who_differs() -> Replacements:
     yield DigestComparison, "verdict", verdict
 
 
-@mutant("promise 5", scenario=stories.a_row_of_the_leader_is_flipped)
+@mutant("Identical everywhere", scenario=stories.a_row_of_the_leader_is_flipped)
 def stop_the_leader_too() -> Replacements:
     """A leader that differs from all others stays the leader."""
 
@@ -44,7 +44,7 @@ def stop_the_leader_too() -> Replacements:
     yield DigestComparison, "_judge", judge
 
 
-@mutant("promise 5", scenario=stories.a_leader_applies_in_another_way)
+@mutant("Identical everywhere", scenario=stories.a_leader_applies_in_another_way)
 def believe_a_majority_only() -> Replacements:
     """A node that differs from the leader stops, even if the leader is the one that is wrong."""
 
@@ -59,7 +59,7 @@ def believe_a_majority_only() -> Replacements:
     yield DigestComparison, "make_wanted_digest", reached
 
 
-@mutant("promise 5", scenario=stories.a_row_of_a_running_node_is_flipped)
+@mutant("Identical everywhere", scenario=stories.a_row_of_a_running_node_is_flipped)
 def scrub() -> Replacements:
     """A wrong row in the file of a running node is not found until the node restarts."""
 
@@ -70,7 +70,7 @@ def scrub() -> Replacements:
     yield Scrubber, "next_deadline", lambda self: inf  # or the node would never sleep
 
 
-@mutant("promise 5", scenario=stories.a_row_of_a_running_node_is_flipped)
+@mutant("Identical everywhere", scenario=stories.a_row_of_a_running_node_is_flipped)
 def hold_rows_against_memory() -> Replacements:
     """Only the checksums and the number of the rows in the file are checked, not their content."""
 
@@ -80,7 +80,7 @@ def hold_rows_against_memory() -> Replacements:
     yield Scrubber, "_differs", differs
 
 
-@mutant("promise 5", scenario=stories.nobody_differs_under_load)
+@mutant("Identical everywhere", scenario=stories.nobody_differs_under_load)
 def compare_at_the_same_index() -> Replacements:
     """A follower answers with its current digest, which the leader then compares with one of another index."""
 

@@ -202,7 +202,7 @@ def no_lease_after_a_transfer() -> Replacements:
     yield read_index.ReadIndex, "end_lease", end_lease
 
 
-@mutant("promise 3", scenario=scenarios.an_answer_meets_a_full_queue)
+@mutant("Exactly once", scenario=scenarios.an_answer_meets_a_full_queue)
 def answers_wait_for_their_queue() -> Replacements:
     """The answer to a follower's read is dropped if the connection's queue is full, so the read waits for ever."""
 

@@ -161,7 +161,7 @@ def leader_counts_its_disk() -> Replacements:
     yield CachedLog, "append", append
 
 
-@mutant("promise 8", 25)
+@mutant("Fail-stop", 25)
 def stop_at_a_failed_commit() -> Replacements:
     """A failed commit is treated as successful."""
 

@@ -73,7 +73,7 @@ def operations_never_raise() -> Replacements:
     yield StateMachine, "_perform", perform
 
 
-@mutant("promise 5", scenario=scenarios.a_node_of_other_settings)
+@mutant("Identical everywhere", scenario=scenarios.a_node_of_other_settings)
 def apply_alike_or_stop() -> Replacements:
     """If an operation fails on one machine only, the error becomes its result there, and the node continues with
     another state."""
@@ -115,7 +115,7 @@ def tags_that_keep_their_meaning() -> Replacements:
     yield StateMachine, "load", load
 
 
-@mutant("promise 5", 25)
+@mutant("Identical everywhere", 25)
 def nothing_but_the_log_decides() -> Replacements:
     """The state depends on something other than the log (here: on whether the node has restarted), so nodes differ."""
 
@@ -162,7 +162,7 @@ def refuse_only_what_was_not_sent() -> Replacements:
     yield proposals.Proposals, "give_up", give_up
 
 
-@mutant("promise 2", 25)
+@mutant("Linearizable", 25)
 def answer_when_applied_here() -> Replacements:
     """A write is answered when any node has applied it, so its caller may not be able to read it yet."""
     everybody: list[proposals.Proposals] = []

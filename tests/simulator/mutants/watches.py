@@ -14,7 +14,7 @@ from tests.simulator import watch_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def read_all_of_a_piece() -> Replacements:
     """If several commands were applied together, a watcher gets only the first one."""
 
@@ -25,7 +25,7 @@ def read_all_of_a_piece() -> Replacements:
     yield Cursor, "passed", passed
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def tell_what_was_told_no_more() -> Replacements:
     """A watcher gets the same change twice."""
 
@@ -36,7 +36,7 @@ def tell_what_was_told_no_more() -> Replacements:
     yield Cursor, "_find_next", look
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def tell_commands_whole() -> Replacements:
     """A watcher gets a command that changes several keys one key at a time."""
 
@@ -48,7 +48,7 @@ def tell_commands_whole() -> Replacements:
     yield Cursor, "_find_next", look
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def tell_in_the_order_of_the_log() -> Replacements:
     """A watcher gets commands that were applied together in the wrong order."""
 
@@ -59,7 +59,7 @@ def tell_in_the_order_of_the_log() -> Replacements:
     yield StateMachine, "take_events", take_events
 
 
-@mutant("promise 10", 12)
+@mutant("No missed changes", 12)
 def begin_with_what_is_replayed() -> Replacements:
     """A node that has restarted claims to know the history from the beginning."""
 
@@ -71,7 +71,7 @@ def begin_with_what_is_replayed() -> Replacements:
     yield History, "__init__", init
 
 
-@mutant("promise 10", 12)
+@mutant("No missed changes", 12)
 def begin_anew_after_a_snapshot() -> Replacements:
     """A watcher misses the changes that a snapshot skips, and gets no `HistoryLost`."""
 
@@ -81,7 +81,7 @@ def begin_anew_after_a_snapshot() -> Replacements:
     yield History, "reset", restart_pass
 
 
-@mutant("promise 10", 12)
+@mutant("No missed changes", 12)
 def remember_what_was_dropped() -> Replacements:
     """A watcher misses changes that were dropped from the history, and gets no `HistoryLost`."""
 
@@ -94,7 +94,7 @@ def remember_what_was_dropped() -> Replacements:
     yield History, "_drop_first", drop_first
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def wake_who_waits() -> Replacements:
     """A watcher that has read everything is never woken again."""
 
@@ -104,7 +104,7 @@ def wake_who_waits() -> Replacements:
     yield Waiters, "arm", arm
 
 
-@mutant("promise 10", scenario=watch_scenarios.watchers_are_told_all)
+@mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)
 def the_value_before() -> Replacements:
     """Changes lack the previous value."""
 
