@@ -401,23 +401,28 @@ class RaftNode(DictCopy, EngineListener):
             self.store.update_table()
             self._limit_keeper.fit_memory(size_of(self.machine))  # much may be written between two full steps
         if is_full:
-            self._has_snapshot = engine.snapshots.under_way
-            self.store.note_applied(engine.state.last_applied)
-            self.scrubber.step()
-            self.shrinker.step()
-            self._refusals.tick(engine.clock())
-            if self.machine.key_runs.advance(self.machine.next_position):
-                engine.needs_full_step = True
-            self._timers_due = min(
-                engine.timers_due(),
-                self.cluster_clock.next_deadline(),
-                self.reads.next_deadline(),
-                self.feature_level.next_deadline(),
-                self.scrubber.next_deadline(),
-                self.shrinker.next_deadline(),
-            )
+            self._do_upkeep()
         elif self.store.table.leftover:
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
+
+    def _do_upkeep(self) -> None:
+        """After a full step, advance the background work, and work out when the next timer is due."""
+        engine = self.engine
+        self._has_snapshot = engine.snapshots.under_way
+        self.store.note_applied(engine.state.last_applied)
+        self.scrubber.step()
+        self.shrinker.step()
+        self._refusals.tick(engine.clock())
+        if self.machine.key_runs.advance(self.machine.next_position):
+            engine.needs_full_step = True
+        self._timers_due = min(
+            engine.timers_due(),
+            self.cluster_clock.next_deadline(),
+            self.reads.next_deadline(),
+            self.feature_level.next_deadline(),
+            self.scrubber.next_deadline(),
+            self.shrinker.next_deadline(),
+        )
 
     @override
     def become_read_only(self, why: str) -> None:

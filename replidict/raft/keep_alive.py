@@ -45,5 +45,8 @@ class KeepAlive:
         elif (leader := state.leading_peer) is not None:
             full = state.store.room is not None and state.store.room <= 0  # `has_room` might use the disk
             self._outbox.send(
-                leader, AppendReply(state.term, True, 0, stamp=now, disk_full=full, fitness=state.fitness)
+                leader,
+                AppendReply(
+                    term=state.term, success=True, match_index=0, stamp=now, disk_full=full, fitness=state.fitness
+                ),
             )

@@ -119,7 +119,7 @@ class Outbox:
             if type(message) is AppendReply and message.term < state.term:
                 # The term has changed since this message was created. A new leader may have truncated the entries that
                 # the message acknowledges.
-                message = AppendReply(state.term, False, 0, message.round)
+                message = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
             if type(message) is SnapshotReply:
                 self.answer(peer, peer.connections, message)
             else:

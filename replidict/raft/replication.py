@@ -174,19 +174,19 @@ class Replication:
         _, age, time = self._header_fields
         latest, told = digest_comparison.latest, peer.digest
         message = AppendEntries(
-            state.term,
-            prev_index,
-            prev_term,
-            state.commit_index,
-            entries,
-            rounds.number,
-            peer.stamp,
-            age,
-            time,
-            digest_comparison.question(peer) if latest and (told is None or told.index < latest.index) else None,
-            digest_comparison.verdict(peer) if digest_comparison.differing else None,
-            self._disk_full,
-            state.failure_tolerance,
+            term=state.term,
+            prev_index=prev_index,
+            prev_term=prev_term,
+            commit_index=state.commit_index,
+            entries=entries,
+            round=rounds.number,
+            echo=peer.stamp,
+            age=age,
+            clock=time,
+            digest=digest_comparison.question(peer) if latest and (told is None or told.index < latest.index) else None,
+            agreed=digest_comparison.verdict(peer) if digest_comparison.differing else None,
+            disk_full=self._disk_full,
+            failure_tolerance=state.failure_tolerance,
         )
         if not self._outbox.send(peer, message):
             return False
@@ -290,7 +290,9 @@ class Follower:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
         state = self._state
         if message.term < state.term:
-            self._outbox.send_after_commit(peer, AppendReply(state.term, False, 0, message.round))
+            self._outbox.send_after_commit(
+                peer, AppendReply(term=state.term, success=False, match_index=0, round=message.round)
+            )
             return
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
@@ -304,14 +306,28 @@ class Follower:
         match_index = self._match(message)
         if match_index is None:
             reply = AppendReply(
-                state.term, False, self._hint(message), message.round, state.clock(), digest, disk_full=full
+                term=state.term,
+                success=False,
+                match_index=self._hint(message),
+                round=message.round,
+                stamp=state.clock(),
+                digest=digest,
+                disk_full=full,
             )
         else:
             self._verified = max(self._verified, (state.term, match_index))
             self._commit_to(message.commit_index)
             attentive = bool(message.entries) and state.listener.awaits_commit()
             reply = AppendReply(
-                state.term, True, match_index, message.round, state.clock(), digest, attentive, full, state.fitness
+                term=state.term,
+                success=True,
+                match_index=match_index,
+                round=message.round,
+                stamp=state.clock(),
+                digest=digest,
+                attentive=attentive,
+                disk_full=full,
+                fitness=state.fitness,
             )
         self._outbox.send_after_commit(peer, reply)
 
@@ -323,7 +339,9 @@ class Follower:
         if now - self._reassured_at >= state.options.heartbeat and not self._outbox.held:
             self._reassured_at = now
             full = not state.store.has_room()
-            reply = AppendReply(state.term, True, 0, stamp=now, disk_full=full, fitness=state.fitness)
+            reply = AppendReply(
+                term=state.term, success=True, match_index=0, stamp=now, disk_full=full, fitness=state.fitness
+            )
             self._outbox.send_after_commit(peer, reply)
 
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:

@@ -302,11 +302,23 @@ class WireSession:
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         hello = Hello(
-            MAGIC, VERSION, security.mode, me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES),
-            THIS.level, THIS.version, me.may_hold_lease, me.process_id, me.keeps_copy, me.last_index,
-            encrypts=True, token_id="" if security.token is None else security.token.id,
+            magic=MAGIC,
+            version=VERSION,
+            mode=security.mode,
+            cluster_id=me.cluster_id,
+            node_id=me.node_id,
+            address=me.address,
+            nonce=secrets.token_bytes(NONCE_BYTES),
+            level=THIS.level,
+            version_name=THIS.version,
+            may_hold_lease=me.may_hold_lease,
+            process_id=me.process_id,
+            keeps_copy=me.keeps_copy,
+            last_index=me.last_index,
+            encrypts=True,
+            token_id="" if security.token is None else security.token.id,
             max_frame_bytes=max_frame_bytes,
-        )  # fmt: skip
+        )
         self._hello: bytes = encode(hello)
         self._peers_hello = self._transcript = b""
         self._sides: tuple[Side, Side] | None = None  # this side, and what is expected from the peer
