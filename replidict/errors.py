@@ -267,6 +267,16 @@ def brief(value: Any) -> str:
     return _Brief().repr(value)
 
 
+def noun_for(count: int, noun: str, plural: str = "") -> str:
+    """Return the form of a noun that goes with a number. By default, the plural adds an "s"."""
+    return noun if count == 1 else plural or f"{noun}s"
+
+
+def counted(count: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun, such as "1 key" or "2,000 keys"."""
+    return f"{count:,} {noun_for(count, noun, plural)}"
+
+
 def printable(text: str, most: int = 300) -> str:
     """Shorten text from another node, and replace unprintable characters, so that it can be logged."""
     return "".join(char if char.isprintable() else "?" for char in text[:most])

@@ -18,7 +18,7 @@ from replidict.archive.files import Owner
 from replidict.archive.replay import Replay, check_when, reading, state_at
 from replidict.archive.sources import Contents
 from replidict.archive.urls import place_at
-from replidict.errors import brief
+from replidict.errors import brief, counted
 from replidict.machine.codec import DEFAULT_CODEC, Codec, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
@@ -192,9 +192,9 @@ def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) 
     counts = core.run(plan.compare, seconds)
     if (counts.changed or counts.deleted) and is_foreign(core, past, plan.revision):
         logger.warning(
-            "%s belongs to another cluster, and reverting to it overwrites %d keys and deletes %d. If that is a "
+            "%s belongs to another cluster, and reverting to it overwrites %s and deletes %d. If that is a "
             "mistake, revision %d of this cluster's own history has them",
-            past._state.source.name, counts.changed, counts.deleted, plan.revision,
+            past._state.source.name, counted(counts.changed, "key"), counts.deleted, plan.revision,
         )  # fmt: skip
     if not dry_run:
         core.run(plan.write, seconds, no_progress)

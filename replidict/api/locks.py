@@ -22,6 +22,7 @@ from replidict.errors import (
     OutcomeUnknown,
     ReplidictError,
     brief,
+    counted,
     waits_for_itself,
 )
 from replidict.machine.locks import EXCLUSIVE
@@ -150,7 +151,8 @@ class NotHeldError(RuntimeError, ValueError):
 
 def not_held(name: str, permits: HeldPermits, n: int = 1) -> NotHeldError:
     """Return the error for releasing more permits than the object holds."""
-    has = "is not held by this object" if not permits else f"is held {len(permits)} times by this object, and not {n}"
+    times = counted(len(permits), "time")
+    has = "is not held by this object" if not permits else f"is held {times} by this object, and not {n}"
     return NotHeldError(
         f"{name!r} {has}: only the object that acquired a lock can release it, and each call of lock() or semaphore() "
         "makes a new one. Keep the one that you acquire, or use `with`; d.locks() lists who holds what"

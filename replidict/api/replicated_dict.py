@@ -39,6 +39,7 @@ from replidict.errors import (
     ReplidictError,
     TransactionConflict,
     brief,
+    noun_for,
     raise_copy,
 )
 from replidict.machine.access.rights import Touch
@@ -2532,7 +2533,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             state = f"copy={list(self._core.copy.prefixes or ()) or False}"
         elif self._core.copy.failure is None:
             items = without_records(self._core.codec, self._map.copy())
-            state = f"{len(items)} keys: {contents(items.items(), self._decode)}"
+            state = f"{len(items)} {noun_for(len(items), 'key')}: {contents(items.items(), self._decode)}"
         else:
             state = "closed"
         under = f" {self._core.keyspace.prefix!r} of" if self._core.keyspace.prefix else ""

@@ -237,7 +237,8 @@ class Attempts:
         pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
         if self._runs == self._most or self._clock() + pause >= self._deadline:
             within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
-            raise conflict(keys, f"so it was in all {self._runs} attempts{within}, and nothing was written")
+            attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
+            raise conflict(keys, f"so it was in {attempts}{within}, and nothing was written")
         if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
             access, names = self._copy.access, map(lock_of, keys) if keys else [WHOLE, *self._prefix_locks_for(state)]
             self._wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))

@@ -52,6 +52,7 @@ from replidict.errors import (
     ReplidictError,
     SecurityError,
     brief,
+    counted,
 )
 from replidict.machine.access.rights import Touch
 from replidict.machine.queues import OUT_OF_TIME
@@ -191,7 +192,7 @@ class BaseWorker(Unpicklable):
         """
         if self._error is None and all((call := slot.call) and call.is_stuck for slot in self._slots):
             return TimeoutError(
-                f"the worker of {self._name!r} takes no jobs, because all its {len(self._slots)} handler(s) are still "
+                f"the worker of {self._name!r} takes no jobs, because all its handlers are still "
                 "running after their time_limit. Restart the process, and give the calls in the handler a timeout"
             )
         return self._error
@@ -394,7 +395,9 @@ class BaseWorker(Unpicklable):
 
     def _until_grace_ends(self) -> Steps[None]:
         """Wait until the worker is stopping, and its jobs have ended or have had their grace period."""
-        logger.info("the worker of %r has started, and runs up to %d job(s) at a time", self._name, len(self._slots))
+        logger.info(
+            "the worker of %r has started, and runs up to %s at a time", self._name, counted(len(self._slots), "job")
+        )
         while not self._stopping:
             if self._watching:
                 yield from self._drop_unused()
@@ -404,7 +407,10 @@ class BaseWorker(Unpicklable):
             self._drop_ahead(slot)
         if running := sum(slot.held is not None for slot in self._slots):
             logger.info(
-                "the worker of %r is stopping, and waits up to %g s for %d job(s)", self._name, self._grace, running
+                "the worker of %r is stopping, and waits up to %g s for %s",
+                self._name,
+                self._grace,
+                counted(running, "job"),
             )
         for left in self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace):
             yield min(left or 0.0, self._enforce_time_limit() or inf)
@@ -466,7 +472,7 @@ class BaseWorker(Unpicklable):
         count = sum(map(self._give_back, self._slots))
         if count:
             logger.warning(
-                "the worker of %r gives back %d unfinished job(s), because it is stopping", self._name, count
+                "the worker of %r gives back %s, because it is stopping", self._name, counted(count, "unfinished job")
             )
         return bool(count)
 

@@ -27,6 +27,7 @@ from replidict.command.options import (
 )
 from replidict.command.output import (
     Failure,
+    describe_content,
     print_fields,
     print_json,
     print_result,
@@ -34,7 +35,7 @@ from replidict.command.output import (
     progress,
     size,
 )
-from replidict.errors import ReplidictError, printable
+from replidict.errors import ReplidictError, counted, noun_for, printable
 from replidict.machine.codec import encode, encode_key
 from replidict.options import MiB
 from replidict.protocol import client_messages as msg
@@ -67,7 +68,7 @@ def status(client: Client, as_json: bool) -> None:
         ("term", found.term),
         ("committed", f"up to log entry {found.commit_index}"),
         ("applied", f"up to log entry {found.applied_index}"),
-        ("content", f"{found.keys} keys, revision {found.revision}"),
+        ("content", describe_content(found.keys, found.revision)),
         *([("size", _fullness(found.dict_bytes, found.max_dict_bytes))] if found.max_dict_bytes else []),
         ("others", ", ".join(connected) or None),
         ("tolerates", _failures(found.failure_tolerance)),
@@ -78,11 +79,11 @@ def status(client: Client, as_json: bool) -> None:
         ("features", f"level {found.feature_level}"),
         *([("", f"not higher yet, because {found.level_waits_for}")] if found.level_waits_for else []),
         ("digest", f"{found.digest} at log entry {found.digest_index}" if found.digest else None),
-        *([("", f"{found.differing} other members have a different one")] if found.differing else []),
+        *([("", f"it differs on {counted(found.differing, 'other member')}")] if found.differing else []),
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
-        ("log", f"{found.log_entries} entries, {size(found.log_bytes)}"),
+        ("log", f"{found.log_entries} {noun_for(found.log_entries, 'entry', 'entries')}, {size(found.log_bytes)}"),
         ("waits", f"{found.disk_wait * 1e3:.1f} ms for its disk, {found.gil_wait * 1e3:.1f} ms for the GIL"),
-        *([("backlog", f"{found.queued_writes:,} writes wait to be sent")] if found.queued_writes else []),
+        *([("backlog", f"{counted(found.queued_writes, 'write')} waiting to be sent")] if found.queued_writes else []),
         *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("archive", _lag(found.archive_lag))] if found.archive_lag is not None else []),
@@ -91,7 +92,7 @@ def status(client: Client, as_json: bool) -> None:
 
 
 def _failures(count: int) -> str:
-    return f"{count or 'no'} failure{'s' if count > 1 else ''}"
+    return counted(count, "failure") if count else "no failure"
 
 
 def _lag(seconds: float) -> str:
@@ -332,7 +333,8 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
         print_json({"node": clients[0].address, "seconds": seconds, "size": size, "results": results})
         return
     rows = [(*each[:2], round(each.per_second), *(f"{ms:.2f}" for ms in each[3:])) for each in found]
-    click.echo(f"{clients[0].address}, values of {size} bytes, {seconds:g} s each, milliseconds as seen from here")
+    value_size = counted(size, "byte")
+    click.echo(f"{clients[0].address}, values of {value_size}, {seconds:g} s each, milliseconds as seen from here")
     print_table(["operation", "connections", "per second", "p50", "p99", "longest"], rows)
 
 

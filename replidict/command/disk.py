@@ -25,6 +25,7 @@ from replidict.command.options import PATH, as_json_option, asking, hint_without
 from replidict.command.output import (
     Failure,
     age,
+    describe_content,
     print_fields,
     print_json,
     print_result,
@@ -32,7 +33,15 @@ from replidict.command.output import (
     progress,
     size,
 )
-from replidict.errors import HistoryLost, OutcomeUnknown, RemovedError, ReplidictError, StorageError, removed
+from replidict.errors import (
+    HistoryLost,
+    OutcomeUnknown,
+    RemovedError,
+    ReplidictError,
+    StorageError,
+    counted,
+    removed,
+)
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
 from replidict.protocol.peer_messages import NUMBER_MAX
@@ -164,7 +173,7 @@ def _fields(found: Inspected) -> list[tuple[str, object]]:
         ("voted for", found.voted_for),
         ("log entries", log if found.first_index <= found.last_index else f"none, up to {found.last_index}"),
         ("committed", f"at least {found.committed}"),
-        ("state table", f"up to {found.applied.index}: {found.applied.rows} keys, revision {found.applied.revision}"),
+        ("state table", f"up to {found.applied.index}: {describe_content(found.applied.rows, found.applied.revision)}"),
         *([("", f"{behind} later log entries are not in it yet")] if behind else []),
         *([("", "incomplete: the node had not received all of the cluster's data yet")] if found.lacks_data else []),
         ("features", f"level {found.feature_level}"),
@@ -367,7 +376,7 @@ def _print_consequences(found: Survivors) -> None:
     voters, missing = len(found.furthest.members.voters), found.missing
     click.echo()
     if missing:
-        click.echo(f"Missing here: {len(missing)} of {voters} voters, {' '.join(missing)}")
+        click.echo(f"Missing here: {len(missing)} of {counted(voters, 'voter')}, {' '.join(missing)}")
     for node in found.nodes:
         _print_warnings(node)
     if found.certain:
@@ -414,7 +423,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     except OSError as error:
         raise Failure(f"{file}: no backup was made: {error}") from error
     result = {"path": str(file), "revision": made.revision, "index": made.index, "keys": made.keys, "size": made.size}
-    print_result(as_json, result, f"{file}: {made.keys} keys, revision {made.revision}, {size(made.size)}")
+    print_result(as_json, result, f"{file}: {describe_content(made.keys, made.revision)}, {size(made.size)}")
 
 
 def check_is_file(path: Path | str) -> None:

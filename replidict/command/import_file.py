@@ -22,11 +22,19 @@ from replidict.command.literals import utf8
 from replidict.command.options import INPUT_FILE, as_json_option, reaching, unknown_if_interrupted
 from replidict.command.output import (
     Failure,
-    counted,
     print_result,
     progress,
 )
-from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
+from replidict.errors import (
+    DictFull,
+    DiskFull,
+    EncodingError,
+    OutcomeUnknown,
+    ReplidictError,
+    brief,
+    counted,
+    printable,
+)
 from replidict.machine.access.work import weight_of
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
@@ -151,7 +159,7 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
                 client.request(msg.CheckEntriesRequest, data)
             revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
-            print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")
+            print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
 
 
 def _check(
@@ -185,7 +193,8 @@ def _write(client: Client, checked: Checked) -> int:
             raise
         kind = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
         raise kind(
-            f"{written:,} of {checked.count:,} keys are written, and {'perhaps some' if unsure else 'none'} of "
-            f"the others: {str(error) or 'interrupted'}. It is safe to import the file again"
+            f"{written:,} of {counted(checked.count, 'key is', 'keys are')} written, and "
+            f"{'perhaps some' if unsure else 'none'} of the others: {str(error) or 'interrupted'}. "
+            "It is safe to import the file again"
         ) from error
     return revision

@@ -26,8 +26,8 @@ from replidict.command.literals import (
     utf8,
 )
 from replidict.command.options import Seconds, as_json_option, asking, nodes_of, reaching, unknown_if_interrupted
-from replidict.command.output import Failure, counted, is_terminal, print_json, print_result
-from replidict.errors import EncodingError, ReplidictError, brief
+from replidict.command.output import Failure, is_terminal, print_json, print_result
+from replidict.errors import EncodingError, ReplidictError, brief, counted
 from replidict.machine.codec import decode, decode_key, encode, encode_key, value_of
 from replidict.options import MiB
 from replidict.protocol import client_messages as msg
@@ -233,7 +233,7 @@ def delete(
         if not prefix:
             raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
         count = client.request(msg.DeletePrefixRequest, prefix).count
-        print_result(as_json, {"done": True, "keys": count}, f"{counted(count)} removed")
+        print_result(as_json, {"done": True, "keys": count}, f"{counted(count, 'key')} removed")
         if not count:
             hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
         return

@@ -11,7 +11,7 @@ from replidict.command.output import (
     shortened,
     size,
 )
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, noun_for
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key, literal
 
@@ -65,7 +65,9 @@ def _operation(operation: cmd.Part) -> str:
             for keys, count, newest in operation.ranges if isinstance(operation, cmd.TransactUnder) else ():
                 bounds = f" from {literal(keys.first)}" if keys.first else ""
                 bounds += "" if keys.behind is None else f" before {literal(keys.behind)}"
-                seen.append(f"{count} keys under {literal(keys.prefix)}{bounds} up to revision {newest}")
+                seen.append(
+                    f"{count} {noun_for(count, 'key')} under {literal(keys.prefix)}{bounds} up to revision {newest}"
+                )
             return f"{words} if {_some(seen, str)}" if seen else words
     return words
 

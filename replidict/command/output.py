@@ -27,6 +27,8 @@ from replidict.errors import (
     ReplidictError,
     SecurityError,
     StorageError,
+    counted,
+    noun_for,
 )
 from replidict.machine.codec import to_json
 
@@ -248,12 +250,12 @@ def size(count: int) -> str:
     for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if count >= factor:
             return f"{count / factor:.1f} {unit}"
-    return f"{count} bytes"
+    return f"{count} {noun_for(count, 'byte')}"
 
 
-def counted(keys: int) -> str:
-    """Format a key count as human-readable text."""
-    return "1 key" if keys == 1 else f"{keys:,} keys"
+def describe_content(keys: int, revision: int) -> str:
+    """Say what a dict or a backup contains."""
+    return f"{keys} {noun_for(keys, 'key')}, revision {revision}"
 
 
 def age(seconds: float) -> str:
@@ -261,7 +263,7 @@ def age(seconds: float) -> str:
     for unit, factor in (("days", 86400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * factor:
             return f"{seconds / factor:.0f} {unit}"
-    return f"{max(seconds, 0):.0f} seconds"
+    return counted(round(max(seconds, 0)), "second")
 
 
 def shortened(text: str, length: int = 60) -> str:

@@ -38,7 +38,7 @@ from replidict.command.output import (
     progress,
     shortened,
 )
-from replidict.errors import OutcomeUnknown, ReplidictError
+from replidict.errors import OutcomeUnknown, ReplidictError, counted
 from replidict.machine.codec import DEFAULT_CODEC, decode_key, to_json, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
@@ -200,7 +200,7 @@ def revert(
         if not (other_cluster or only_adds) and is_foreign(core, past, plan.revision):
             raise Failure(
                 f"{past._state.source.name} belongs to another cluster than the node {status.address}, so nothing was "
-                f"written. It would add {counts.added:,} keys there, change {counts.changed:,} and delete "
+                f"written. It would add {counted(counts.added, 'key')} there, change {counts.changed:,} and delete "
                 f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
             )
         if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:

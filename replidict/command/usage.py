@@ -15,8 +15,8 @@ from replidict.client import Client, UnreachableError
 from replidict.command.literals import hint_at_prefix, shown, utf8
 from replidict.command.lock import connect_without_copy
 from replidict.command.options import Protection, as_json_option, node_options, nodes_of, reaching
-from replidict.command.output import Failure, counted, print_json, print_table, shortened, size
-from replidict.errors import AccessDenied, ReplidictError, printable
+from replidict.command.output import Failure, print_json, print_table, shortened, size
+from replidict.errors import AccessDenied, ReplidictError, counted, printable
 from replidict.protocol import client_messages as msg
 from replidict.status import ProgramInfo, Quota, busiest_first
 
@@ -61,7 +61,7 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     print_table(["prefix", "keys", "size", "share", "quota"], rows)
     if rest := found[ROWS_MAX:]:
         keys, used = sum(each.keys for each in rest), sum(each.used_bytes for each in rest)
-        click.echo(f"and {len(rest):,} more, with {counted(keys)} and {size(used)}: --json lists them all")
+        click.echo(f"and {len(rest):,} more, with {counted(keys, 'key')} and {size(used)}: --json lists them all")
 
 
 def _named(prefix: str) -> str:

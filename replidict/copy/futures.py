@@ -27,7 +27,14 @@ from typing_extensions import override
 from replidict.copy.calls import given_up
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.proposals import Write
-from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import (
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    counted,
+    raise_copy,
+    waits_for_itself,
+)
 from replidict.machine import commands as cmd
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
@@ -213,8 +220,8 @@ class Futures:
         failures = [failure for failure in failures if failure is not None]
         if failures:
             logger.warning(
-                "%s: %d submitted writes had failed when this dict was closed, the first with %r",
-                *(self.copy.consensus.address, len(failures), failures[0]),
+                "%s: %s had failed when this dict was closed, the first with %r",
+                *(self.copy.consensus.address, counted(len(failures), "submitted write"), failures[0]),
             )
 
     def finish(self) -> None:

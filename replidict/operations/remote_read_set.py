@@ -22,7 +22,7 @@ from replidict.copy.effects import Answer
 from replidict.copy.key_ranges import within_a_step
 from replidict.copy.queries import Expected, Find, Query, encode_query
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, counted
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
 from replidict.machine.key_range import range_after
@@ -74,7 +74,7 @@ class Answers:
         assert query is not None
         if is_late and len(self._known) >= FEW:
             raise ReplidictError(
-                f"this transaction ran out of time after reading {len(self._known):,} keys that are not copied, and "
+                f"this transaction ran out of time after reading {counted(len(self._known), 'uncopied key')}, and "
                 "nothing was written. Its function runs again for each such key, so it must read the same keys each "
                 "time, and not too many: choose random keys outside of it, or add their prefix to copy="
             )

@@ -22,7 +22,7 @@ from replidict.copy.calls import Prepared
 from replidict.copy.effects import Row
 from replidict.copy.queries import Count, Find, Pairs, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import DictFull, ReplidictError, brief
+from replidict.errors import DictFull, ReplidictError, brief, counted
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.access.work import weight_of
@@ -173,7 +173,10 @@ class Reverting:
                 progress(done / total)
         except ReplidictError as error:
             if done:
-                error.add_note(f"{done:,} of {total:,} keys were reverted before that. It is safe to revert again")
+                error.add_note(
+                    f"{done:,} of {counted(total, 'key was', 'keys were')} reverted before that. "
+                    "It is safe to revert again"
+                )
             raise
 
     def _check_quotas(self, waiter: Waiter, seconds: float) -> Steps[None]:

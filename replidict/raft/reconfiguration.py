@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import msgspec
 
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, counted
 from replidict.machine import commands as cmd
 from replidict.protocol.member_names import MOVING_LEVEL, with_id, without_id
 from replidict.protocol.peer_messages import (
@@ -320,8 +320,8 @@ class Reconfiguration:
         if not change.force and address in members.voters and (missing := self._missing(left)):
             return "later", (
                 f"without {address} there would be no majority: {', '.join(missing)} can't be reached, out of the "
-                f"{len(left)} voters that would be left; start them again, or remove those first that are lost "
-                "(forced, everything would stand still until they are back)"
+                f"{counted(len(left), 'voter')} that would be left; start them again, or remove those first that "
+                "are lost (forced, everything would stand still until they are back)"
             )
         return members.without(address)
 

@@ -14,6 +14,7 @@ from functools import partialmethod
 from queue import Empty, SimpleQueue
 from typing import Any, Literal, NamedTuple
 
+from replidict.errors import counted
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.pauses import SLEEP, awake, sleeping, stop_observing
 from replidict.runtime.threads import OWN_THREADS, Latch, await_exit, own_thread_name
@@ -113,7 +114,10 @@ class LogWriter:
                     _write(line)
                     if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
                         dropped, self.dropped = self.dropped, 0
-                        logger.warning("%d lines were dropped, because a logging handler took too long", dropped)
+                        logger.warning(
+                            "%s dropped, because a logging handler took too long",
+                            counted(dropped, "line was", "lines were"),
+                        )
                 except BaseException:  # noqa: BLE001 -- an error in the program's handler must not end this thread
                     sys.excepthook(*sys.exc_info())
                 del line  # otherwise this variable would keep the arguments alive until the next line arrives

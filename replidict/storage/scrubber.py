@@ -38,7 +38,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError, brief, counted
 from replidict.machine.access.rights import redacted
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Changes
@@ -243,7 +243,7 @@ class Scrubber:
                 )
             if not right:
                 self._differs(f"state row {position}, of the key {redacted(brief(key))},")
-        return self._counted(rows, all_read, applied.rows, "keys") or self._after >= self._bound
+        return self._counted(rows, all_read, applied.rows, "key") or self._after >= self._bound
 
     def _counted(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:
         """Count these rows. At the end of the table, raise an error if their number is wrong (rule 3). Returns
@@ -252,8 +252,8 @@ class Scrubber:
             self._after = rows[-1][0]
             if self._count is not None:
                 self._count += len(rows)
-        if all_read and None not in (self._count, expected) and self._count != expected:
-            raise self._store.broken(f"it should hold {expected} {what}, but has {self._count}")
+        if all_read and expected is not None and self._count not in (None, expected):
+            raise self._store.broken(f"it should hold {counted(expected, what)}, but has {self._count}")
         return all_read
 
     def _sessions(self, db: sqlite3.Connection) -> bool:
@@ -262,7 +262,7 @@ class Scrubber:
         for number, session in rows:
             if number not in changed and _pack(session) != _pack(sessions.get(number)):
                 self._differs(f"session {number}")
-        return self._counted(rows, all_read, self._store.applied.sessions, "sessions")
+        return self._counted(rows, all_read, self._store.applied.sessions, "session")
 
     def _system_rows(self, db: sqlite3.Connection) -> bool:
         system_rows, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
@@ -270,7 +270,7 @@ class Scrubber:
         for name, data in rows:
             if name not in changed and system_rows.get(name) != data:
                 self._differs(f"the row {name!r} of `kept`")
-        return self._counted(rows, all_read, self._store.applied.system_rows, "rows of other state")
+        return self._counted(rows, all_read, self._store.applied.system_rows, "system row")
 
 
 SHRINK_EVERY = 2.0

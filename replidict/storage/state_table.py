@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, counted
 from replidict.machine.codec import encode_large
 from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
@@ -395,8 +395,8 @@ def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int,
     others = system_rows if applied.system_rows is None else applied.system_rows
     if (keys, sessions, system_rows) != (applied.rows, applied.sessions, others):
         raise Damage(
-            f"it should hold {applied.rows} keys, {applied.sessions} sessions and {others} rows of other state, "
-            f"but has {keys}, {sessions} and {system_rows}"
+            f"it should hold {counted(applied.rows, 'key')}, {counted(applied.sessions, 'session')} and "
+            f"{counted(others, 'row')} of other state, but has {keys}, {sessions} and {system_rows}"
         )
     if applied.digest not in (b"", digest):
         raise Damage(

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, counted
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
@@ -211,7 +211,7 @@ class Cluster:
 
     def __repr__(self) -> str:
         down = f", down: {sorted(self._down)}" if self._down else ""
-        return f"<{type(self).__name__} of {len(self)} nodes, leader: {self.leader()}{down}>"
+        return f"<{type(self).__name__} of {counted(len(self), 'node')}, leader: {self.leader()}{down}>"
 
     # -- nodes --------------------------------------------------------------------------------------------------------
 

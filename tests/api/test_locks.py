@@ -184,7 +184,7 @@ def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
             d.lock("x").release()
         semaphore = d.semaphore("s", 3)
         assert semaphore.acquire()
-        with pytest.raises(ValueError, match="'s' is held 1 times by this object, and not 2"):
+        with pytest.raises(ValueError, match="'s' is held 1 time by this object, and not 2"):
             semaphore.release(2)
         semaphore.release()
         held.check()

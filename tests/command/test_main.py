@@ -8,6 +8,7 @@ import subprocess
 import sys
 from importlib.metadata import version
 from itertools import product
+from pathlib import Path
 
 import click
 import pytest
@@ -24,7 +25,9 @@ from replidict.errors import (
     SecurityError,
     StorageError,
 )
+from replidict.testing import Cluster
 from tests.support.clusters import free_addresses
+from tests.support.command import out
 from tests.support.serving import COMMAND, environment
 
 
@@ -151,3 +154,14 @@ def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
     assert done.returncode == 1
     advice = "In a clone of replidict, run: pip install '.[serve]'"
     assert done.stderr == f"Error: serve needs uvicorn, from replidict[serve]. {advice}\n"
+
+
+def test_one_key_is_singular(tmp_path: Path) -> None:
+    """Whatever counts the keys of a dict says "1 key"."""
+    with Cluster(1) as cluster:
+        d = cluster[0]
+        d["a"] = 1
+        assert " 1 key, revision 1" in out(d, "status")
+        assert " 1 key, revision 1" in out(d, "backup", tmp_path / "backup")
+        assert " 1 key, revision 1" in out(d, "inspect", tmp_path / "backup")
+        assert " 1 key: " in repr(d)

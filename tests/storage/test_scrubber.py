@@ -142,7 +142,7 @@ Change = Callable[[sqlite3.Connection], None] | str
         ("UPDATE log SET committed = committed + 1 WHERE idx = 7", "the checksum of log entry 7 is wrong"),
         ("DELETE FROM log WHERE idx = 7", "log entry 7 is missing"),
         ("DELETE FROM log WHERE idx = (SELECT max(idx) FROM log)", r"log entry \d+ is missing"),
-        ("DELETE FROM session", "should hold 1 sessions, but has 0"),
+        ("DELETE FROM session", "should hold 1 session, but has 0"),
         ("UPDATE session SET crc = crc + 1", r"the checksum of session \d+ is wrong"),
         ("UPDATE fact SET crc = crc + 1 WHERE name = 'members'", "the checksum of 'members' is wrong"),
     ],

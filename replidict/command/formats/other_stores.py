@@ -13,7 +13,7 @@ import msgspec
 
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.literals import text_or_bytes
-from replidict.command.output import counted
+from replidict.errors import counted
 
 T = TypeVar("T")
 
@@ -84,8 +84,8 @@ def read_etcd(value: Any, *, detected: bool) -> Iterator[FileEntry]:
     export = _convert(value, _EtcdRange, "etcdctl get --write-out json")
     if export.more or export.count not in (None, len(export.kvs)):
         raise InvalidFile(
-            f"this etcd export is incomplete: it has only {counted(len(export.kvs))}. Export again without --limit or "
-            '--count-only. If you removed keys on purpose, remove "count", too'
+            f"this etcd export is incomplete: it has only {counted(len(export.kvs), 'key')}. "
+            'Export again without --limit or --count-only. If you removed keys on purpose, remove "count", too'
         )
     if detected and export.kvs and not any(entry.value for entry in export.kvs):
         raise InvalidFile(
@@ -93,7 +93,7 @@ def read_etcd(value: Any, *, detected: bool) -> Iterator[FileEntry]:
             "--format etcd"
         )
     if leased := sum(bool(entry.lease) for entry in export.kvs):
-        click.echo(f"Warning: etcd's leases are not imported, so {counted(leased)} will not expire", err=True)
+        click.echo(f"Warning: etcd's leases are not imported, so {counted(leased, 'key')} will not expire", err=True)
     return (FileEntry(None, text_or_bytes(entry.key), text_or_bytes(entry.value)) for entry in export.kvs)
 
 
@@ -103,7 +103,7 @@ def read_consul(value: Any) -> Iterator[FileEntry]:
     lowered = [{name.lower(): field for name, field in each.items()} for each in objects]  # the HTTP API has capitals
     entries = _convert(lowered, list[_ConsulEntry], "consul kv export")
     if flagged := sum(bool(entry.flags) for entry in entries):
-        click.echo(f"Warning: Consul's flags are not imported, and are set on {counted(flagged)}", err=True)
+        click.echo(f"Warning: Consul's flags are not imported, and are set on {counted(flagged, 'key')}", err=True)
     return (FileEntry(None, entry.key, text_or_bytes(entry.value or b"")) for entry in entries)
 
 

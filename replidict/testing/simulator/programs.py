@@ -21,7 +21,7 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.waiting import Steps
-from replidict.errors import ReplidictError, brief
+from replidict.errors import ReplidictError, brief, noun_for
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
 from replidict.node.raft_node import RaftNode
@@ -87,7 +87,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
 
     @override
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {len(self)} keys on {self._runner.address}>"
+        return f"<{type(self).__name__} of {len(self)} {noun_for(len(self), 'key')} on {self._runner.address}>"
 
 
 class _TracingWaiter(TaskWaiter):
