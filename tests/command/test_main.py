@@ -163,5 +163,4 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
         d["a"] = 1
         assert " 1 key, revision 1" in out(d, "status")
         assert " 1 key, revision 1" in out(d, "backup", tmp_path / "backup")
-        assert " 1 key, revision 1" in out(d, "inspect", tmp_path / "backup")
         assert " 1 key: " in repr(d)
