@@ -19,13 +19,13 @@ def output_of(program, *arguments):
 
 
 def test_a_program_without_coroutines_or_tls_loads_neither(tmp_path):
-    """Importing the package and using a dict load neither asyncio, ssl nor cryptography. `replidict.aio` is there when
-    it is used."""
+    """Importing the package and using a dict load neither asyncio, ssl, cryptography nor sqlite-utils, which would
+    load pandas. `replidict.aio` is there when it is used."""
     program = """
 import sys, replidict
 with replidict.ReplicatedDict(sys.argv[1]) as d, d.lock("l"):
     d["k"] = 1
-print([name for name in ("asyncio", "replidict.aio", "ssl", "cryptography") if name in sys.modules])
+print([name for name in ("asyncio", "replidict.aio", "ssl", "cryptography", "sqlite_utils") if name in sys.modules])
 print(replidict.aio.open.__name__, hasattr(replidict, "other"))
 """
     assert output_of(program, tmp_path / "d") == "[]\nopen False\n"

@@ -328,7 +328,7 @@ def _number_of_now() -> int:
 # 1. The format depends on the highest feature level in the file's log. When the node writes a log entry that raises the
 #    level, or installs a snapshot with a higher level, the same transaction also upgrades the file. From then on, older
 #    releases refuse to open the file, because they would misread it. Until then, the node can be downgraded to an older
-#    release. A restored file has the level of its backup, but at least that of the previous release.
+#    release. A restored file has the level of its backup, but at least that of `version.OLDEST`.
 # 2. Format 1 is that of release 0.1.0. From level 2 on, the format of each level has an even number (level 2: 2, level
 #    3: 4). These formats also have a table `kept`, whose named rows contain the replicated state other than keys and
 #    sessions.
@@ -433,35 +433,23 @@ def level_of(number: int) -> int:
 # Creates the tables of a new file. `FileFormat` adds the tables of later formats.
 
 
+_FIRST_TABLES = (
+    "CREATE TABLE log(idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, command BLOB NOT NULL, "
+    "committed INTEGER NOT NULL, crc INTEGER NOT NULL) STRICT",
+    "CREATE TABLE state(position INTEGER PRIMARY KEY, key BLOB NOT NULL, value BLOB NOT NULL, "
+    "revision INTEGER NOT NULL, crc INTEGER NOT NULL) STRICT",
+    "CREATE TABLE session(number INTEGER PRIMARY KEY, data BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
+    "CREATE TABLE fact(name TEXT PRIMARY KEY, data BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
+)
+
+
 def create(connection: sqlite3.Connection) -> None:
     """Create the tables of format 1 in an empty file. Don't change their definitions, because release 0.1.0 must be
     able to read them: add new tables instead."""
-    from sqlite_utils import Database, Migrations  # slow to import, and only needed here
-
-    migrations = Migrations("replidict")
-
-    @migrations()
-    def m001_initial(db: Database) -> None:
-        """Create the tables for the log, the state, sessions and metadata."""
-        db.table("log").create(
-            {"idx": int, "term": int, "command": bytes, "committed": int, "crc": int},
-            pk="idx", not_null={"term", "command", "committed", "crc"}, strict=True,
-        )  # fmt: skip
-        db.table("state").create(
-            {"position": int, "key": bytes, "value": bytes, "revision": int, "crc": int},
-            pk="position", not_null={"key", "value", "revision", "crc"}, strict=True,
-        )  # fmt: skip
-        db.table("session").create(
-            {"number": int, "data": bytes, "crc": int}, pk="number", not_null={"data", "crc"}, strict=True
-        )
-        db.table("fact").create(
-            {"name": str, "data": bytes, "crc": int}, pk="name", not_null={"data", "crc"}, strict=True
-        )
-
     # `scrubber.Shrinker` needs this. It must be set before the first table is created.
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-    database = Database(connection, execute_plugins=False)
-    migrations.apply(database)
+    for table in _FIRST_TABLES:
+        connection.execute(table)
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {FIRST}")
 

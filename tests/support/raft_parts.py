@@ -31,9 +31,9 @@ from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
 from replidict.raft.state import Peer, RaftState, Role
 from replidict.runtime.threads import Workers
+from replidict.storage import schema
 from replidict.storage.directory import founded_by, write_initial_metadata
 from replidict.storage.store import Store
-from replidict.testing.simulator.machine import lay_out
 
 OPTIONS = Options(lease_reads=True)
 TIMEOUT = OPTIONS.election_timeout
@@ -174,7 +174,7 @@ def a_node(
 ) -> Iterator[Parts]:
     """Start node `a` of a cluster with this state on its disk. Its term is at least that of its last entry."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    lay_out(connection)
+    schema.create(connection)
     write_initial_metadata(connection, address("a"), founded_by(map(address, voters)))
     store = Store(connection, "file:///a", log_retain=1000)
     if log:

@@ -7,7 +7,7 @@ import random
 import sqlite3
 import traceback
 from collections.abc import Callable, Mapping
-from functools import cache, partial
+from functools import partial
 from itertools import count
 from math import inf
 from pathlib import Path
@@ -45,19 +45,6 @@ class Crash(BaseException):
 _numbers = count()
 
 
-@cache
-def _template() -> sqlite3.Connection:
-    template = sqlite3.connect(":memory:", isolation_level=None)
-    schema.create(template)
-    template.execute("UPDATE _sqlite_migrations SET applied_at = '2000-01-01'")
-    return template
-
-
-def lay_out(connection: sqlite3.Connection) -> None:
-    """Create the same tables as `schema.create`, but faster, and with a fixed timestamp in the migrations table."""
-    _template().backup(connection)
-
-
 class Disk:
     """The disk of one node."""
 
@@ -68,7 +55,7 @@ class Disk:
         self.hits = 0
         """The number of faults that were injected into this disk."""
         self._anchor = sqlite3.connect(self.uri, uri=True, isolation_level=None)
-        lay_out(self._anchor)
+        schema.create(self._anchor)
         write_initial_metadata(self._anchor, address, beginning)
 
     def connect(self) -> sqlite3.Connection:
