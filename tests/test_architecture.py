@@ -323,9 +323,9 @@ def test_no_pickle() -> None:
     assert not wrong
 
 
-def test_engine_alone_knows_private_names() -> None:
-    """Only the engine uses PySyncObj's private names, so a new release has to be checked in one place."""
-    assert [module for module in modules() if "_SyncObj__" in path_of(module).read_text()] == ["raft.engine"]
+def test_pysyncobj_is_used_through_its_public_names() -> None:
+    """So a new release of it can be installed. A transport also calls the hooks that `Transport` has for subclasses."""
+    assert [module for module in modules() if re.search(r"\b_?SyncObj", path_of(module).read_text())] == []
 
 
 def test_the_state_machine_knows_no_outside() -> None:

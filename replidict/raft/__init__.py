@@ -1,1 +1,1 @@
-"""Raft on top of PySyncObj: a module for each part of the algorithm, and the engine that runs them."""
+"""Raft: a module for each part of the algorithm, and the engine that runs them."""

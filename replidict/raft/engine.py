@@ -1,7 +1,7 @@
 """The engine: runs one Raft node, using the other modules of this folder.
 
 Those modules share `RaftState`, `Outbox` and `ReplicatedLog`, and don't import the engine. The node around them is
-their `EngineListener`. This is the only module that uses private names of PySyncObj; docs/design.md says why.
+their `EngineListener`.
 
 Rules:
 
@@ -22,12 +22,9 @@ import time
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
-from pysyncobj.poller import Poller
-from typing_extensions import override
 
 from replidict.errors import StorageError, removed
 from replidict.machine.state_machine import LoadedState, StateMachine
@@ -63,11 +60,11 @@ APPLY_BYTES = 4 * 1024 * 1024
 """One call of `apply` applies at most this many bytes of entries. A larger entry is applied on its own."""
 
 MakeTransport = Callable[["Engine", Node, set[Node]], TransportInterface]
-"""Creates the transport. PySyncObj calls it with the engine, this node, and the other nodes (here always an empty
-set)."""
+"""Creates the transport, with the arguments of PySyncObj's `Transport`: the engine, this node, and the other nodes
+(here always an empty set)."""
 
 
-class Engine(SyncObj):
+class Engine:
     """One Raft node. Not thread-safe: only one thread may step it."""
 
     def __init__(
@@ -100,9 +97,11 @@ class Engine(SyncObj):
         """Set when `replicate` has something to do."""
         self.before_applying: Callable[[int, int], None] | None = None
         """Called with the index and the term of the last of the entries that are about to be applied."""
-        self._socket_poller = make_poller()
-        super().__init__(Node(self.address), [], SyncObjConf(autoTick=False), transportClass=transport)
-        self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
+        self.poller = make_poller()
+        """The poller that the transport and the node's wake-up pipe use."""
+        self.transport = transport(self, Node(self.address), set())
+        self.transport.setOnNodeConnectedCallback(self.on_connected)
+        self.transport.setOnNodeDisconnectedCallback(self.on_disconnected)
         self.outbox = outbox = Outbox(state, self.transport)
         self.replicated_log = log = ReplicatedLog(state, self.transport)
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
@@ -159,17 +158,6 @@ class Engine(SyncObj):
         log.follow_configuration()
 
     # -- steps ------------------------------------------------------------------------------------------------------
-
-    @override
-    def _onTick(self, timeToWait: float = 0.0) -> None:
-        """Override PySyncObj's tick: wait up to `timeToWait` seconds for messages, then take a full step."""
-        self.poller.poll(timeToWait)
-        self.step()
-
-    @property
-    def poller(self) -> Poller:
-        """The poller that the transport and the node's wake-up pipe use."""
-        return self._socket_poller
 
     def step(self) -> None:
         """Take a full step (rule 1). Raises `StorageError` when the node must stop."""
@@ -369,8 +357,8 @@ class Engine(SyncObj):
         self.links.on_links_are(peer, message)
         self.addresses.on_report(message)
 
-    @override
-    def _SyncObj__onNodeConnected(self, node: Node) -> None:
+    def on_connected(self, node: Node) -> None:
+        """Called when a connection to a peer has opened."""
         peer = self.peers.get(node.id)
         if peer is not None:
             self.needs_full_step = self.links.changed = True
@@ -381,8 +369,8 @@ class Engine(SyncObj):
             self.snapshots.reconnected(peer)
             self.outbox.send(peer, self.members_are())
 
-    @override
-    def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
+    def on_disconnected(self, node: Node) -> None:
+        """Called when the connection to a peer has ended."""
         self.needs_full_step = self.links.changed = True
         if (peer := self.peers.get(node.id)) is not None:
             self.addresses.on_disconnected(peer)
@@ -415,10 +403,20 @@ class Engine(SyncObj):
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
         state, members = self.state, self.state.committed_members.stored()
         return msg.MembersAre(
-            state.term, members.index, members.voters, members.learners, members.node_ids, members.readers,
-            state.options.election_timeout, members.autopilot, self.store.identity.node_id,
-            self.autopilot.voter_count, self.autopilot.voter, self.autopilot.zone, self.autopilot.closing,
-        )  # fmt: skip
+            term=state.term,
+            index=members.index,
+            voters=members.voters,
+            learners=members.learners,
+            node_ids=members.node_ids,
+            readers=members.readers,
+            election_timeout=state.options.election_timeout,
+            autopilot=members.autopilot,
+            node_id=self.store.identity.node_id,
+            voter_count=self.autopilot.voter_count,
+            voter=self.autopilot.voter,
+            zone=self.autopilot.zone,
+            closing=self.autopilot.closing,
+        )
 
     def _announce_members(self) -> None:
         message = self.members_are()

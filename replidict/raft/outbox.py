@@ -28,6 +28,12 @@ from replidict.raft.state import LEADER, Peer, RaftState
 class TransportInterface(Protocol):
     """What the engine needs from a transport. The names in camelCase are PySyncObj's."""
 
+    def setOnNodeConnectedCallback(self, callback: Callable[[Node], object]) -> None:
+        """Set the function that is called when a connection has opened."""
+
+    def setOnNodeDisconnectedCallback(self, callback: Callable[[Node], object]) -> None:
+        """Set the function that is called when a connection has ended."""
+
     @property
     def certificate_ends(self) -> float | None:
         """When this node's certificate expires, in seconds since the epoch, or None without TLS."""

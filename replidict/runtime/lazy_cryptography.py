@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 _NAME = "pysyncobj.encryptor"
 
@@ -19,13 +20,24 @@ def _remove_stand_in() -> None:
         sys.modules.pop(_NAME, None)
 
 
-def _encryptor_for(password: str | bytes) -> object:
+def _real(name: str) -> Any:
     _remove_stand_in()  # another thread may get here before the import below has returned
-    return import_module(_NAME).getEncryptor(password)
+    return getattr(import_module(_NAME), name)
+
+
+def _encryptor_for(password: str | bytes) -> object:
+    return _real("getEncryptor")(password)
+
+
+def _other_name(name: str) -> object:
+    """Serve a later release of PySyncObj that imports more from the module."""
+    if name.startswith("__"):  # the import system asks for `__path__`
+        raise AttributeError(name)
+    return _real(name)
 
 
 _stand_in = ModuleType(_NAME)
-vars(_stand_in).update(HAS_CRYPTO=True, getEncryptor=_encryptor_for)
+vars(_stand_in).update(HAS_CRYPTO=True, getEncryptor=_encryptor_for, __getattr__=_other_name)
 try:
     sys.modules.setdefault(_NAME, _stand_in)
     import_module("pysyncobj")

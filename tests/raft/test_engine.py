@@ -1,21 +1,16 @@
-"""The engine: which code of PySyncObj it uses, and in which version, and how it applies entries and handles reads."""
+"""The engine: which code of PySyncObj it uses, and how it applies entries and handles reads."""
 
 from __future__ import annotations
 
-import hashlib
-import inspect
-import re
 import sys
-from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import FrameType
 from typing import Any
 
 import msgspec
 import pysyncobj
 import pytest
-from pysyncobj import SyncObj, node, poller, syncobj, transport
 
 import replidict.raft.engine
 from replidict.copy.proposals import Write
@@ -26,30 +21,6 @@ from replidict.protocol.peer_messages import AddMember, ConfirmLeader, MembersAr
 from tests.simulator.member_scenarios import made
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, put, until
-
-PINNED: dict[ModuleType | type[Any], str] = {
-    syncobj: "e8bdf06797085d73",
-    transport.Transport: "9b0212a7af6123e7",
-    poller: "f69ac749fb410670",
-    node.Node: "08d57d1bfde2aca1",
-}
-
-
-@pytest.mark.parametrize("code", PINNED, ids=lambda code: code.__name__)
-def test_pysyncobj_is_the_release_that_was_read(code: ModuleType | type[Any]) -> None:
-    """If a new release of PySyncObj changes the code that the engine is built on, this test fails."""
-    assert version("pysyncobj") == "0.3.17"
-    digest = hashlib.sha256(inspect.getsource(code).encode()).hexdigest()[:16]
-    assert digest == PINNED[code], "read the changed code before pinning it anew"
-
-
-def test_every_private_name_exists() -> None:
-    """All private names that the engine overrides or reads exist in PySyncObj."""
-    source = Path(replidict.raft.engine.__file__).read_text()
-    names = set(re.findall(r"_SyncObj(__\w+)", source))
-    theirs = set(re.findall(r"self\.(__\w+)|def (__\w+)", inspect.getsource(SyncObj)))
-    assert names
-    assert names <= {name for pair in theirs for name in pair}
 
 
 def test_what_runs_of_pysyncobj() -> None:

@@ -76,7 +76,7 @@ class Follower:
         )
         self.engine = self.node.engine
         for peer in self.engine.peers.values():
-            self.engine._SyncObj__onNodeConnected(peer.node)
+            self.engine.on_connected(peer.node)
 
     def receive(self, message: Any) -> list[Any]:
         """Handle a message from the leader, and return the answers."""
