@@ -184,7 +184,7 @@ class Client:
             if_it_fails.pop_all()
         assert self._session.peer is not None
         hello = self._session.peer
-        self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.level
+        self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.release.level
         self.node_address = hello.address
 
     def request(

@@ -152,8 +152,9 @@ class Options:
     snapshot and its log. So a deleted value can stay a day longer, or until the next write if the dict is idle."""
 
     max_feature_level: int | None = None
-    """The feature level above which the cluster doesn't rise while this node is a member. With 5, every node can be
-    rolled back to release 0.5.0. None means no limit. It can't lower a level that the cluster has already reached."""
+    """The feature level above which the cluster doesn't rise while this node is a member. With 6, every node can be
+    rolled back to release 0.6.0, and with 5 also to 0.5.0. None means no limit. It can't lower a level that the cluster
+    has already reached."""
 
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 

@@ -76,7 +76,7 @@ class Status:
 
     feature_level: int = 1
     """The feature level of the cluster. It limits the available operations to those that every member's release
-    supports. It is 5 with release 0.5.0, and 6 with 0.6.0."""
+    supports. It is 5 with release 0.5.0, 6 with 0.6.0, and 7 with 0.7.0."""
 
     watchers: int = 0
     """The number of open watches in this process. If this process runs the node, the watches of attached processes are

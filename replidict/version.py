@@ -30,6 +30,11 @@ def release_of(level: int | None, version: str) -> Release:
     return Release(level or EARLIER_LEVELS.get(version, EARLIER_LEVELS["0.4.0"]), version)
 
 
+def version_with(level: int) -> str:
+    """Return the version of the first release that supports a level."""
+    return next((version for version, highest in EARLIER_LEVELS.items() if highest >= level), __version__)
+
+
 def level_too_low(needed: int, current: int, why: str) -> str:
     """Return the error message for a write that needs a higher feature level than the cluster has."""
     return (

@@ -107,7 +107,7 @@ class Replay(StateMachine):
         self._base = base
         self._values = value_file.ValueFile()
         self.rose_at: int | None = None
-        """The index of the entry that closed the way back to the previous release, if no write has followed it."""
+        """The index of the first entry since the last write that closed the way back to an earlier release."""
         self._written: float | None = None  # when the last revision was made
 
     def describe(self) -> str:
@@ -214,7 +214,7 @@ class Replay(StateMachine):
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
             if self._revision != before or (is_write and self._limit == _NEVER):
                 self.rose_at = None
-            elif self.level > level >= OLDEST.level:
+            elif self.level > level >= OLDEST.level and self.rose_at is None:
                 self.rose_at = entry.index
         self.term = entry.term
 

@@ -11,7 +11,6 @@ import msgspec
 
 from replidict.machine.key_range import KeyRange
 from replidict.machine.queues import JobState
-from replidict.version import OLDEST
 
 
 def pack_text(text: str) -> bytes:
@@ -27,7 +26,7 @@ def unpack_text(data: bytes) -> str:
 class _Query(msgspec.Struct, frozen=True, array_like=True):
     """The base class of all queries."""
 
-    level: ClassVar[int] = OLDEST.level
+    level: ClassVar[int] = 5
     """The feature level of the first release whose nodes know the query."""
 
 

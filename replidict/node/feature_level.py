@@ -12,15 +12,15 @@ Rules:
    after it had answered the leader.
 4. A write that needs a higher level waits only if the level may rise soon. Otherwise it fails at once, with an error
    that says what holds the level back.
-5. Attached and connected programs read the log, too. So a member *holds* the level while it serves a program of the
-   previous release, and tells its peers. The leader raises the level only if every member has reported on its current
-   connection that it does not.
-6. Such a program may be between two nodes. So a member also holds the level for `PROGRAMS_WAIT` seconds after it last
+5. Attached and connected programs read the log, too. So while a member serves a program of an earlier release, it
+   *holds* every level that the program doesn't support, and tells its peers. The leader goes to the highest level for
+   which every member has reported, on its current connection, that it does not hold it.
+6. Such a program may be between two nodes. So a member also holds a level for `PROGRAMS_WAIT` seconds after it last
    served one, was connected to a member that might, or was started. A node that starts with an empty log has no
    programs to wait for, and neither has one that serves none.
 7. A node without an address also counts the time in which it was not running, because any program that needed it would
    have started it. So the level rises even if only short scripts share the directory.
-8. A member holds the level for as long as it, or a program that shares it, has `max_feature_level`.
+8. A member holds the levels above its own `max_feature_level`, and above that of a program that shares it.
 9. The level of `version.OLDEST` needs no answers, because no older release can take part. But a member that runs
    `OLDEST` may hold that level for still older programs, if the last upgrade was not finished. The leader respects
    such a hold, and gives absent members a moment to report one.
@@ -38,7 +38,7 @@ from replidict.raft.state import Peer
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.last_run import LastRun
 from replidict.transport.process_connections import CONNECT_LEVEL
-from replidict.version import OLDEST, THIS, Release, level_too_low
+from replidict.version import OLDEST, THIS, Release, level_too_low, version_with
 
 logger = Logger(__name__)
 
@@ -47,7 +47,7 @@ LEVEL_WAIT_TIMEOUTS = 4
 timeouts."""
 
 PROGRAMS_WAIT = 15.0
-"""How long programs of the previous release have to reconnect, in seconds (rule 6)."""
+"""How long programs of earlier releases have to reconnect, in seconds (rule 6)."""
 
 NAMED_MAX = 3
 """How many programs a message names."""
@@ -67,17 +67,18 @@ class FeatureLevel:
         self._term = 0
         self._last_change_at = engine.clock()  # when a member connected, a new term began, or a hold ended
         self._serves_programs = serves_programs
-        self._old_programs: dict[str, list[str]] = {}
+        self._old_programs: dict[str, list[tuple[str, int]]] = {}
         self._last_run = last_run
-        self._held_until = -inf
+        self._waits_began: dict[int, float] = {}  # by level (rule 6)
         self._limits = {"node": engine.state.options.max_feature_level or THIS.level}
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
-        has_served = serves_programs and engine.log.last_index and not is_restored
-        if has_served and engine.store.format.level < self.release.level:
-            began = last_run.wait_began(self.release.level)
-            self._begin_wait(engine.clock() if began is None or self._is_limited else began)
-        self._logged = ""
-        engine.links.hold_level(self._own_hold())
+        if serves_programs and engine.log.last_index and not is_restored and self._levels_ahead:
+            for level in self._levels_ahead:
+                began = last_run.wait_began(level)
+                self._waits_began[level] = engine.clock() if began is None or level > self._max_level else began
+            self._record_wait()
+        self._blockers: dict[int, str] = {}  # by level, as of the last step
+        self._report_holds()
 
     @property
     def current(self) -> int:
@@ -96,18 +97,19 @@ class FeatureLevel:
         """Why the cluster has not reached the level of this release, or None if it has. Thread-safe."""
         return self.obstacle(self.release.level) if self.current < self.release.level else None
 
-    def serve(self, kind: str, old_programs: list[str]) -> None:
-        """Record the names of all programs of one kind that use this node and run the previous release (rule 5)."""
+    def serve(self, kind: str, old_programs: list[tuple[str, int]]) -> None:
+        """Record all programs of one kind that use this node and run an earlier release (rule 5). Each has a name, and
+        the level of its release."""
         if old_programs != self._old_programs.get(kind, []):
-            self._old_programs[kind] = old_programs
-            self._begin_wait(self._engine.clock())
+            before, self._old_programs[kind] = self._ceiling, old_programs
+            self._begin_wait(above=min(before, self._ceiling))
             self._engine.needs_full_step = True
 
     def limit(self, kind: str, max_level: int) -> None:
         """Record the lowest `max_feature_level` among the programs of one kind (rule 8)."""
         if max_level != self._limits.get(kind, THIS.level):
-            self._limits[kind] = max_level
-            self._begin_wait(self._engine.clock())
+            before, self._limits[kind] = self._ceiling, max_level
+            self._begin_wait(above=min(before, self._ceiling))
             self._warn_if_above_limit()
             self._engine.needs_full_step = True
 
@@ -116,19 +118,32 @@ class FeatureLevel:
         return min(self._limits.values())
 
     @property
-    def _is_limited(self) -> bool:
-        return self._max_level < self.release.level
+    def _ceiling(self) -> int:
+        """The highest level that this node's options and its present programs allow."""
+        return min(self.release.level, self._max_level, *(level for _, level in self._programs()))
 
-    def _begin_wait(self, at: float) -> None:
-        """Hold the level for `PROGRAMS_WAIT` seconds from this time on (rules 6 and 7)."""
-        self._held_until = at + PROGRAMS_WAIT
+    @property
+    def _levels_ahead(self) -> range:
+        """The levels that this node can still hold, because no entry in its log raises the level that far."""
+        return range(max(self._engine.store.format.level, OLDEST.level) + 1, self.release.level + 1)
+
+    def _begin_wait(self, above: int) -> None:
+        """Hold the levels above this one for `PROGRAMS_WAIT` seconds from now on (rule 6)."""
+        self._waits_began |= {level: self._engine.clock() for level in self._levels_ahead if level > above}
+        self._record_wait()
+
+    def _record_wait(self) -> None:
+        """Let the next process of this node continue the wait (rule 7)."""
         if self._engine.address == NO_NETWORK:
-            self._last_run.note_wait(self.release.level, None if self._programs() or self._is_limited else at)
+            self._last_run.note_wait(self._ceiling, self._waits_began.get(self._ceiling))
+
+    def _wait_ends(self, level: int) -> float:
+        return self._waits_began.get(level, -inf) + PROGRAMS_WAIT
 
     def next_deadline(self) -> float:
-        """Return when this node's hold may end."""
-        is_timed = not (self._programs() or self._is_limited)
-        return self._held_until if self._engine.links.level_hold and is_timed else inf
+        """Return when one of this node's holds may end."""
+        held = self._engine.links.level_holds
+        return self._wait_ends(min(held)) if held and min(held) <= self._ceiling else inf
 
     def meet(self, address: str, release: Release) -> str | None:
         """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
@@ -159,62 +174,67 @@ class FeatureLevel:
         if engine.state.term != self._term:
             self._term, self._last_change_at = engine.state.term, engine.clock()
         if engine.machine.level >= self.release.level:
-            engine.links.hold_level("")
+            engine.links.hold_levels({})
             return
-        if self._serves_programs and any(peer.connected for peer in self._older_than(self.release.level)):
-            self._begin_wait(engine.clock())
-        engine.links.hold_level(self._own_hold())
-        self._log_blocker()
+        older = [_known(peer).level for peer in self._older_than(self.release.level) if peer.connected]
+        if self._serves_programs and older:
+            self._begin_wait(above=min(older))
+        self._report_holds()
+        self._note_blockers()
         if engine.state.is_leader:
             self._raise()
 
     def _warn_if_above_limit(self) -> None:
         if self.marked > self._max_level:
             logger.warning(
-                "%s: max_feature_level=%d has no effect, because this node's data already has feature level %d. To go "
-                "back to an earlier release, restore a backup from before the upgrade",
+                "%s: max_feature_level=%d has no effect on this node's data, which already has feature level %d. To "
+                "go back to an earlier release, restore a backup from before the upgrade",
                 self._engine.address, self._max_level, self.marked,
             )  # fmt: skip
 
-    def _programs(self) -> list[str]:
-        return [name for names in self._old_programs.values() for name in names]
+    def _programs(self) -> list[tuple[str, int]]:
+        return [program for programs in self._old_programs.values() for program in programs]
 
-    def _own_hold(self) -> str:
-        """Return why this node holds the level (rules 5, 6 and 8), or an empty str if it doesn't."""
-        engine = self._engine
-        if engine.store.format.level >= self.release.level:
-            return ""  # too late: the entry that raises the level is in the log
-        if self._is_limited:
+    def _report_holds(self) -> None:
+        self._engine.links.hold_levels({level: why for level in self._levels_ahead if (why := self._own_hold(level))})
+
+    def _own_hold(self, level: int) -> str:
+        """Return why this node holds a level (rules 5, 6 and 8), or an empty str if it doesn't."""
+        if self._max_level < level:
             return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
-        if programs := self._programs():
+        if programs := [(name, supported) for name, supported in self._programs() if supported < level]:
             more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""
-            named = ", ".join(programs[:NAMED_MAX]) + more
-            return f"serves programs that run replidict {OLDEST.version} ({named}): upgrade and restart them"
-        if engine.clock() < self._held_until:
+            named = ", ".join(name for name, _ in programs[:NAMED_MAX]) + more
+            versions = " or ".join(sorted({version_with(supported) for _, supported in programs}))
+            return f"serves programs that run replidict {versions} ({named}): upgrade and restart them"
+        if self._engine.clock() < self._wait_ends(level):
             return (
-                f"waits until it has run for {PROGRAMS_WAIT:g} s without a program of replidict {OLDEST.version}, in "
-                "case one reconnects: keep it running"
+                f"waits until it has run for {PROGRAMS_WAIT:g} s without a program of an earlier release, in case one "
+                "reconnects: keep it running"
             )
         return ""
 
     def _holds(self, level: int) -> list[str]:
-        """Return what each member that holds back this level says, as far as this node knows. A member only ever holds
-        back the level of its own release. Thread-safe."""
+        """Return what each member that holds this level or a lower one says, as far as this node knows. Thread-safe."""
         engine = self._engine
-        peers = [peer for peer in list(engine.peers.values()) if _known(peer).level <= level]
-        said = [(engine.address_of(peer.address), report.level_hold) for peer in peers if (report := peer.report)]
-        if self.release.level <= level:
-            said.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_hold))
-        return [f"{address} {why}" for address, why in sorted(said) if why]
+        members = [(engine.address_of(peer.address), _holds_of(peer)) for peer in list(engine.peers.values())]
+        members.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_holds))
+        said = []
+        for address, holds in members:
+            if relevant := [held for held in holds if held <= level]:
+                said.append(f"{address} {holds[max(relevant)]}")
+        return sorted(said)
 
-    def _log_blocker(self) -> None:
-        engine, level = self._engine, self.release.level
-        blocker = self._blocker(level)
-        if blocker != self._logged:
-            self._logged, self._last_change_at = blocker, engine.clock()
-            if blocker:
-                severity = logging.WARNING if self._programs() else logging.INFO
-                logger.log(severity, "%s: feature level %d waits, because %s", engine.address, level, blocker)
+    def _note_blockers(self) -> None:
+        """Notice when the obstacles to any level change, and log those to the highest."""
+        engine, highest = self._engine, self.release.level
+        blockers = {level: why for level in {*self._levels_ahead, highest} if (why := self._blocker(level))}
+        if blockers == self._blockers:
+            return
+        if (blocker := blockers.get(highest)) and blocker != self._blockers.get(highest):
+            severity = logging.WARNING if self._programs() else logging.INFO
+            logger.log(severity, "%s: feature level %d waits, because %s", engine.address, highest, blocker)
+        self._blockers, self._last_change_at = blockers, engine.clock()
 
     def _disconnect_older(self) -> None:
         engine = self._engine
@@ -233,8 +253,10 @@ class FeatureLevel:
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         answered = engine.replication.rounds.answered
         all_have_answered = all(peer.report and (just_founded or answered.get(peer, 0)) for peer in peers)
-        if all_have_answered and not self._holds(self.release.level):
-            level = min([self.release.level, *(_known(peer).level for peer in peers)])
+        if all_have_answered:
+            supported = min([self.release.level, *(_known(peer).level for peer in peers)])
+            while level < supported and not self._holds(level + 1):
+                level += 1
         if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
@@ -298,3 +320,10 @@ class FeatureLevel:
 
 def _known(peer: Peer) -> Release:
     return peer.release or OLDEST
+
+
+def _holds_of(peer: Peer) -> dict[int, str]:
+    """Return the levels that a peer holds, with its reasons. Releases before 0.7.0 hold only their own level."""
+    if (report := peer.report) is None:
+        return {}
+    return report.level_holds or ({_known(peer).level: report.level_hold} if report.level_hold else {})

@@ -26,7 +26,6 @@ from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
 from replidict.status import LockInfo, Member, ProgramInfo, Status, TokenInfo
-from replidict.version import OLDEST
 
 TIMEOUT_MAX = 3600.0  # seconds
 PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in total
@@ -256,7 +255,7 @@ PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
 class _Request(msgspec.Struct, frozen=True, array_like=True):
     """The common fields of all requests. `timeout` is in seconds."""
 
-    since: ClassVar[int] = OLDEST.level
+    since: ClassVar[int] = 5
     """The feature level of the first release that supports the request."""
     pool: ClassVar[Pool] = "waits"
 

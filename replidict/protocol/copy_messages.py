@@ -24,7 +24,6 @@ from replidict.options import VOTER_COUNT, Options
 from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
 from replidict.status import Member, ProgramInfo, Status
-from replidict.version import OLDEST
 
 VERSION = 1
 
@@ -333,7 +332,7 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     """Whether a program with a custom codec should send `OfferCodec`."""
     wants_discover: bool = False
     """Whether a program whose `discover=` is a function should send `OfferDiscover`."""
-    level: int = OLDEST.level
+    level: int = 5
     """The highest feature level that the node supports."""
 
 
@@ -438,7 +437,7 @@ class Connected(_AttachMessage, frozen=True, tag=9):
     address: str
     old_secret: bool = False
     """Whether the process has proved another secret than the node's first."""
-    level: int = OLDEST.level
+    level: int = 5
     """As in `Attached`."""
 
 

@@ -366,13 +366,15 @@ class LinksAre(_Message, frozen=True, tag=20):
     refused: Annotated[dict[Name, Processes], msgspec.Meta(max_length=MEMBERS_MAX)]
     """The processes that the sender has refused because their member was already connected, by address."""
     level_hold: Why = ""
-    """Why the sender holds the feature level, as a sentence without its subject."""
+    """For releases before 0.7.0, which lack `level_holds`: why the sender holds the highest level that both know."""
     acknowledged: Annotated[dict[Name, Acknowledged], msgspec.Meta(max_length=2 * MEMBERS_MAX)] = {}
     """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
     closing: Annotated[dict[Name, Name], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """The members that are closing or were closed, each with the id of the process that the sender last saw, if any."""
     max_dict_bytes: Number = 0
     """How large a dict the sender can hold, or 0 if it has no limit (see `node.size_limit`)."""
+    level_holds: Annotated[dict[Number, Why], msgspec.Meta(max_length=64)] = {}
+    """The feature levels that the sender holds. Each has the reason, as a sentence without its subject."""
 
 
 class Archived(_Message, frozen=True, tag=21):

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from replidict.protocol.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
-from replidict.version import LEVEL
 
 
 class Links:
@@ -29,14 +28,14 @@ class Links:
         self._state, self._outbox = state, outbox
         self.changed = False
         """Set when the report may differ from the one that a peer was sent."""
-        self.level_hold = ""
-        """Why this node holds the feature level, or an empty str if it doesn't."""
+        self.level_holds: dict[int, str] = {}
+        """The feature levels that this node holds, each with the reason."""
         self._reported_leader: str | None = None
 
-    def hold_level(self, why: str) -> None:
-        """Set `level_hold`, and tell the peers at once if it has changed."""
-        if why != self.level_hold:
-            self.level_hold, self.changed = why, True
+    def hold_levels(self, holds: dict[int, str]) -> None:
+        """Set `level_holds`, and tell the peers at once if they have changed."""
+        if holds != self.level_holds:
+            self.level_holds, self.changed = holds, True
             self.tick()
 
     def on_links_are(self, peer: Peer, message: LinksAre) -> None:
@@ -62,16 +61,15 @@ class Links:
                 if peer.connected
             },
             refused={peer.address: peer.refused for peer in peers if peer.refused},
-            level_hold=self.level_hold,
+            level_holds=self.level_holds,
             acknowledged=state.store.pins.acknowledged,
             closing={peer.address: peer.process.process_id for peer in peers if peer.closing},
             max_dict_bytes=state.options.max_dict_bytes or 0,
         )
         for peer in peers:
             if peer.connected and peer.report_sent != report:
-                # An older release would take this node's hold for one on its own level, and never reach that.
-                is_older = peer.release is not None and peer.release.level < LEVEL
-                if self._outbox.send(peer, replace(report, level_hold="") if is_older else report):
+                hold = "" if peer.release is None else self.level_holds.get(peer.release.level, "")
+                if self._outbox.send(peer, replace(report, level_hold=hold)):
                     peer.report_sent = report
                 else:
                     self.changed = True

@@ -29,6 +29,9 @@ PAUSE = 0.02
 GRACE = 2.0
 """Extra time to wait for an answer after the request's timeout has expired, in seconds."""
 
+PROGRAMS_LEVEL = 6
+"""The feature level of the first release whose nodes know `GetPrograms`."""
+
 
 class RemoteAdmin:
     """Lists and changes the members for a process that has a copy. Must not be called from a node's thread."""
@@ -59,7 +62,7 @@ class RemoteAdmin:
         """Return the programs that use the node."""
 
         def make(number: int) -> msg.GetPrograms:
-            if self.copy.link.has_older_node:
+            if self.copy.link.node_level < PROGRAMS_LEVEL:
                 raise self.copy.link.node_too_old()
             return msg.GetPrograms(number)
 

@@ -35,7 +35,7 @@ from replidict.runtime.threads import Latch
 from replidict.runtime.watchdog import Stuck
 from replidict.status import Status
 from replidict.transport.framing import FrameConnection, WireError
-from replidict.version import LEVEL, OLDEST, level_too_low
+from replidict.version import LEVEL, level_too_low, version_with
 
 Body = TypeVar("Body", bytes, bytearray)
 Decoded = TypeVar("Decoded")
@@ -94,8 +94,8 @@ class NodeLink(ABC):
         self.connection: FrameConnection | None = None
         self.accepted = False
         """Whether the node has accepted this process on this connection."""
-        self.has_older_node = False
-        """Whether the node runs the previous release, which drops the connection for a message that it doesn't know."""
+        self.node_level = LEVEL
+        """The highest feature level that the node supports. It drops the connection for a message of a later level."""
         self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
@@ -244,8 +244,8 @@ class NodeLink(ABC):
     def node_too_old(self) -> ReplidictError:
         """Return the error for a request that an older node doesn't know."""
         return ReplidictError(
-            f"the node {self.address} runs replidict {OLDEST.version}, which can't answer this: upgrade it, or use a "
-            "node with a newer release"
+            f"the node {self.address} runs replidict {version_with(self.node_level)}, which can't answer this: upgrade "
+            "it, or use a node with a newer release"
         )
 
     def leave(self) -> None:
@@ -376,8 +376,9 @@ class ReportedCluster:
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level than the cluster has."""
         last_status = self._link.last_status
-        known = last_status.too_high if last_status is not None else ""
-        return known or level_too_low(needed, self.current, self.waits_for or "this process has not caught up yet")
+        if last_status is not None and last_status.too_high and last_status.status.feature_level + 1 == needed:
+            return last_status.too_high
+        return level_too_low(needed, self.current, self.waits_for or "this process has not caught up yet")
 
     @property
     def waits_for(self) -> str | None:
@@ -385,8 +386,9 @@ class ReportedCluster:
         status = self._link.known_status
         if self._link.last_status is None or max(self.current, status.feature_level) >= LEVEL:
             return None
-        # A node of the previous release knows no higher level, so it gives no reason.
-        older = f"{status.address or 'the node'} runs replidict {OLDEST.version}: upgrade replidict there"
+        # A node that has reached the level of its own release gives no reason.
+        version = version_with(self._link.node_level)
+        older = f"{status.address or 'the node'} runs replidict {version}: upgrade replidict there"
         return status.level_waits_for or older
 
     def now(self) -> int:

@@ -175,7 +175,7 @@ class LocalLink(NodeLink):
             case msg.Attached():
                 self._learn(message)
                 self.identify(message)
-                self.has_older_node = message.level < THIS.level
+                self.node_level = message.level
                 self.accepted, self.refusal = True, None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):

@@ -303,7 +303,7 @@ class NetworkLink(NodeLink):
                 self._pong, self._answered_at = message, message.echo
                 self._judge(message, self.post)
             case msg.Connected(identity, address, old_secret, level):
-                self.has_older_node = level < THIS.level
+                self.node_level = level
                 self._note_secret(address, old_secret)
                 self.address, self.accepted = address, True
                 self.search.on_accepted(self.host, identity)

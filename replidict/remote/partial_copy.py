@@ -53,9 +53,11 @@ from replidict.remote.remote_watches import RemoteWatches
 from replidict.runtime.logging_thread import Logger
 from replidict.status import Status
 from replidict.transport.framing import WireError
-from replidict.version import OLDEST
 
 logger = Logger(__name__)
+
+COPY_LEVEL = 5
+"""The feature level from which nodes serve partial copies."""
 
 _OWN_KEYS = "replidict."
 """Adapters copy keys with this prefix if their token allows it. From feature level 6 on, it doesn't have to."""
@@ -290,7 +292,7 @@ class PartialCopy(RemoteCopy):
             self._wait_for_level()
             return
         elif isinstance(message, msg.NodeStatus) and self._waits_for_level:
-            if message.status.feature_level >= OLDEST.level:
+            if message.status.feature_level >= COPY_LEVEL:
                 raise WireError("closed", "the feature level has risen")
         elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
             self.link.post(msg.Cancel(ended))
@@ -341,7 +343,7 @@ class PartialCopy(RemoteCopy):
 
     def _why_not_served(self) -> str:
         return (
-            f"copy= needs feature level {OLDEST.level}, which the cluster of {self.link.address} has not reached, "
+            f"copy= needs feature level {COPY_LEVEL}, which the cluster of {self.link.address} has not reached, "
             f"because {self.feature_level.waits_for or 'its last upgrade is not finished'}"
         )
 

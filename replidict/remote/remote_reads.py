@@ -22,7 +22,6 @@ from replidict.machine.coordination import CoordinationState
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.failures import unpack
 from replidict.remote.link import NodeLink
-from replidict.version import OLDEST
 
 IN_FLIGHT = 1000
 """The maximum number of reads that the node has not answered yet."""
@@ -70,7 +69,7 @@ class RemoteReads(Reads):
     def _send(self, read: Read) -> None:
         if type(read) is not QueryRead:
             query, linearizable = _BARRIER, True
-        elif self._link.has_older_node and read.query.level > OLDEST.level:
+        elif read.query.level > self._link.node_level:
             read.answer(self._link.node_too_old())
             return
         else:

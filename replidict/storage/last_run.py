@@ -105,7 +105,7 @@ class LastRun:
     def wait_began(self, level: int) -> float | None:
         """Return when the wait for programs that don't support this level began, or None if that is unknown."""
         wait = self._run.wait
-        return wait[1] if wait is not None and wait[0] == level else None
+        return wait[1] if wait is not None and wait[0] >= level else None
 
     def note_wait(self, level: int, began: float | None) -> None:
         """Record when the wait for programs that don't support this level began, or None while the node serves one."""

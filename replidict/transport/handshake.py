@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 MAGIC = "replidict"
 VERSION = 1
+LEGACY_LEVEL_MAX = 6
+"""The most that `Hello.level` says, because a leader of 0.6.0 ignores the holds of peers with a higher level."""
 NONCE_BYTES = 32
 
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
@@ -70,6 +72,8 @@ class Hello(Preamble, frozen=True, tag=1):
     """The id of the token with which a client is going to authenticate."""
     max_frame_bytes: Number = FRAME_MAX
     """The largest frame that a node takes from the holder of a token."""
+    highest_level: Number = 0
+    """The highest feature level that the sender supports. Releases before 0.7.0 send it only as `level`."""
 
     @property
     def process(self) -> Process:
@@ -79,7 +83,7 @@ class Hello(Preamble, frozen=True, tag=1):
     @property
     def release(self) -> Release:
         """The sender's release."""
-        return Release(self.level, printable(self.version_name))
+        return Release(max(self.level, self.highest_level), printable(self.version_name))
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -309,7 +313,7 @@ class WireSession:
             node_id=me.node_id,
             address=me.address,
             nonce=secrets.token_bytes(NONCE_BYTES),
-            level=THIS.level,
+            level=min(THIS.level, LEGACY_LEVEL_MAX),
             version_name=THIS.version,
             may_hold_lease=me.may_hold_lease,
             process_id=me.process_id,
@@ -318,6 +322,7 @@ class WireSession:
             encrypts=True,
             token_id="" if security.token is None else security.token.id,
             max_frame_bytes=max_frame_bytes,
+            highest_level=THIS.level,
         )
         self._hello: bytes = encode(hello)
         self._peers_hello = self._transcript = b""
@@ -553,7 +558,7 @@ class WireSession:
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
         me, it, calling = self._me, printable(hello.address) or "a client", self._called is not None
-        if hello.level < OLDEST.level:
+        if hello.release.level < OLDEST.level:
             self._refuse("version", f"{it} runs replidict {hello.release.version}, and {me.address or 'this client'} "
                          f"{THIS.version}, which talks to {OLDEST.version} and later: upgrade it")  # fmt: skip
         self._check_mode(hello, it)

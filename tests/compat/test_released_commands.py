@@ -91,6 +91,15 @@ None
     CloseSession 64 session: int
     AsToken 72 token_id: str, operation: OwnOperation
     """,
+    6: """
+    UpdateToken 74 name: str, read: tuple[str, ...] | None, write: tuple[str, ...] | None, sets_ttl: bool, ttl_ms: \
+int | None
+    DatedExpire 101 key: bytes, ttl_ms: int | None, now_ms: int
+    DatedAdd 102 key: bytes, value: bytes, ttl_ms: int | None, now_ms: int
+    DatedIncrement 103 key: bytes, by: bytes, default: bytes, ttl_ms: int | None, now_ms: int
+    SetQuota 104 prefix: str, max_bytes: int | None, evict: bool
+    DatedPut 100 operation: Put, ttl_ms: int | None, lease: int | None, wall_ms: int
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""

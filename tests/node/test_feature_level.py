@@ -64,7 +64,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     """A write above the level is refused, with the address of the missing member. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
-    with pytest.raises(NotCommitted, match=rf"feature level 6.*has level 5.*{missing} can't be reached.*never will be"):
+    with pytest.raises(NotCommitted, match=rf"feature level 7.*has level 5.*{missing} can't be reached.*never will be"):
         alone.pop("k", None)
     assert alone.status().feature_level == OLDEST.level
     alone["k"] = 1
@@ -77,14 +77,14 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
     monkeypatch.setattr(cmd.Put, "level", LEVEL)
     queued = copy_of(alone).call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
-        with pytest.raises(NotCommitted, match="feature level 6"):
+        with pytest.raises(NotCommitted, match="feature level 7"):
             future.result(30)
     assert not alone.delete("0")
 
 
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
-    with pytest.raises(NotCommitted, match="this write needs feature level 6"):
+    with pytest.raises(NotCommitted, match="this write needs feature level 7"):
         alone.pop("k", None, timeout=0.05)
 
 

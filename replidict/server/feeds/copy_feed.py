@@ -161,7 +161,8 @@ class CopyFeed(ABC, Generic[Served]):
     def _note_releases(self) -> None:
         """Tell the node which processes hold the feature level back. Call this when one is accepted or has gone."""
         accepted = [each for each in self._processes.values() if each.accepted]
-        self._node.feature_level.serve(self._kind, [each.name for each in accepted if each.release.level < LEVEL])
+        old_programs = [(each.name, each.release.level) for each in accepted if each.release.level < LEVEL]
+        self._node.feature_level.serve(self._kind, old_programs)
         self._node.feature_level.limit(self._kind, min((each.max_level for each in accepted), default=LEVEL))
 
     # -- messages from processes --------------------------------------------------------------------------------------
