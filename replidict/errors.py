@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import reprlib
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
 
 from typing_extensions import override
 
@@ -206,6 +207,85 @@ class AccessDenied(SecurityError, NotCommitted):
     The message names the token and the key. Trying again does not help: use a token that covers the key (see
     `ReplicatedDict.create_token`).
     """
+
+
+# -- internal subclasses ----------------------------------------------------------------------------------------------
+#
+# These tell the package's own code why something failed, so that it never has to search a message. Programs catch their
+# public base classes.
+
+
+_Kind = TypeVar("_Kind", bound=type[ReplidictError])
+
+
+def _internal(kind: _Kind) -> _Kind:
+    """Give a subclass the `__name__` of its base. That name is sent to other processes, which may run an earlier
+    release, and is stored in the results of writes. `received_class` restores the subclass."""
+    kind.__name__ = kind.__bases__[0].__name__
+    return kind
+
+
+@_internal
+class MissingRight(AccessDenied):
+    """The token is valid, but does not allow this. A token that has ended raises a plain `AccessDenied`."""
+
+
+@_internal
+class TooManyRequests(AccessDenied):
+    """The token holds or awaits as many locks and jobs as it may."""
+
+
+@_internal
+class TooLarge(EncodingError):
+    """A key, a value or a transaction exceeds a limit in `Options`."""
+
+
+@_internal
+class ValueTooLarge(TooLarge):
+    """A value exceeds `max_value_bytes` of this process or of its node."""
+
+
+@_internal
+class QuotaFull(DictFull):
+    """A write would take a prefix past its quota."""
+
+
+@_internal
+class WrongSecret(SecurityError):
+    """The two sides of a connection have different secrets."""
+
+
+@_internal
+class NoCredentials(SecurityError):
+    """An address beyond loopback was given without a secret, a certificate or `insecure=True`."""
+
+
+BY_NAME = {
+    name: kind for name, kind in globals().items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
+}
+
+_TOKEN = r"""the token (?:'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*")"""
+_RELEASED_TEXTS: dict[type[ReplidictError], str] = {
+    MissingRight: f"{_TOKEN} may not ",
+    TooManyRequests: f"{_TOKEN} holds or awaits ",
+    ValueTooLarge: r"a value (?:has|of) [\d,]+ bytes",
+    TooLarge: r"a key (?:has|of) [\d,]+ bytes|a prefix is longer than",
+    QuotaFull: "the quota of the keys that begin with ",
+    WrongSecret: ".* were given different secrets",
+}
+"""How the messages of each internal subclass begin. Earlier releases rely on these texts, so they can't change."""
+
+
+def received_class(name: str, text: str) -> type[ReplidictError]:
+    """Return the class of an error that has arrived as a name and a message, from another process or as the result of a
+    write. This is the only place that may decide by the text of one of our errors."""
+    for kind, pattern in _RELEASED_TEXTS.items():
+        if kind.__name__ == name and re.match(pattern, text):
+            return kind
+    return BY_NAME.get(name, ReplidictError)
+
+
+# -- common errors ----------------------------------------------------------------------------------------------------
 
 
 def removed(address: str) -> RemovedError:

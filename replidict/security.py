@@ -39,7 +39,7 @@ from datetime import datetime
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
-from replidict.errors import ReplidictError, SecurityError, brief
+from replidict.errors import NoCredentials, ReplidictError, SecurityError, brief
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import Token, parse_token
@@ -54,7 +54,7 @@ Secret: TypeAlias = str | bytes | Sequence[str | bytes]
 """A secret, or a list of the current one and others that a node also accepts."""
 
 SECRET_MIN_BYTES = 8
-DIFFERENT_SECRETS = "were given different secrets"  # how the refusal of a secret is worded, and recognized
+
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
 
@@ -315,7 +315,7 @@ def security_for(
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
     if not insecure:
-        raise SecurityError(
+        raise NoCredentials(
             f"{exposed} is not on loopback, and anyone who reaches it could read and write this dict: give every node "
             "the same secret= (secrets.token_hex(32)) or tls=TLS(cert=, key=, ca=), or insecure=True if the network "
             "itself lets no one else in. On the command line that is --secret-file, or --cert, --cert-key and --ca, or "

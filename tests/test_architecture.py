@@ -253,9 +253,9 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 
 def test_contrib_uses_only_public_names() -> None:
-    """Adapters use the package's public names and `for_adapters`. They share helpers, but don't import each other."""
+    """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
     helpers = {f"contrib.{name}" for name in ("calls", "entries", "keys", "opened", "quota", "settings")}
-    allowed = {"aio", "api.for_adapters", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
+    allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [
@@ -321,6 +321,13 @@ def test_no_pickle() -> None:
         called = {node.id for node in nodes(module, ast.Name)}
         wrong += [f"{module}: {each}" for each in found | called & {"eval", "exec", "__import__"}]
     assert not wrong
+
+
+def test_no_code_searches_the_text_of_our_errors() -> None:
+    """Rewording a message must not change what happens. The two exceptions read errors of Python and of pydantic."""
+    search = re.compile(r"""["A-Z] (not )?in str\((error|failure|refusal)|str\((error|failure|refusal)\)\.\w+with""")
+    searching = {module for module in modules() if search.search(path_of(module).read_text())}
+    assert searching == {"command.formats.input_limits", "operations.typed.conversion"}
 
 
 def test_pysyncobj_is_used_through_its_public_names() -> None:

@@ -272,6 +272,12 @@ def fullest_quotas(d: ReplicatedDict[Any, Any], seconds: float) -> list[Quota]:
     return sorted(found, key=lambda quota: quota.used_bytes / quota.max_bytes / (1 + quota.evict), reverse=True)
 
 
+def may_write(d: ReplicatedDict[Any, Any], prefix: str) -> bool:
+    """Whether this process may write all keys with a prefix, as far as it knows. Never blocks."""
+    access = d._core.copy.access
+    return access is None or access.allows(Touch("prefix", d._core.keyspace.full_prefix(prefix)))
+
+
 def has_failed(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether an error has stopped the dict. Unlike `on_stop`, this knows it as soon as a call raises that error."""
     return (failure := d._core.copy.failure) is not None and type(failure) is not ClosedError

@@ -29,7 +29,7 @@ from replidict.api.write_options import modifiers_of
 from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
+from replidict.errors import EncodingError, ReplidictError, TooLarge, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
@@ -212,7 +212,7 @@ class Commit:
             [write] = operation.writes
             most += sum(map(len, write.stored_values()))
         if size > most:
-            raise EncodingError(
+            raise TooLarge(
                 f"this transaction has {size} bytes, encoded, more than the {self._options.max_command_bytes} "
                 "of Options(max_command_bytes=...): it is one command, which is never split. Nothing was written"
             )

@@ -20,6 +20,7 @@ from replidict.errors import (
     DictFull,
     DiskFull,
     LockLost,
+    NoCredentials,
     NotCommitted,
     OutcomeUnknown,
     ReadTimeout,
@@ -112,7 +113,7 @@ def errors_as_messages() -> Iterator[None]:
         yield
     except ReplidictError as error:
         status = next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
-        raise Failure(_with_flags(str(error)), status) from error
+        raise Failure(_with_flags(error), status) from error
     except OSError as error:
         context = click.get_current_context(silent=True)
         changing = context is not None and _is_changing(context)
@@ -128,7 +129,7 @@ def errors_as_messages() -> Iterator[None]:
     except KeyboardInterrupt as error:
         raise Failure("interrupted", INTERRUPTED) from error
     except ValueError as error:  # an invalid argument
-        raise click.UsageError(_with_flags(str(error))) from error
+        raise click.UsageError(_with_flags(error)) from error
 
 
 _FLAGS = {
@@ -147,9 +148,10 @@ _CALL = re.compile(rf"^(?:TLS|Options)\(((?:{'|'.join(_FLAGS)}).*?)\): ")
 _ARGUMENT = re.compile(rf"""(?<![^\s(])(?:'[^']*'|"[^"]*"|({"|".join(_FLAGS)})(?=([^\s,.:]?)))""")
 
 
-def _with_flags(message: str) -> str:
+def _with_flags(error: Exception) -> str:
     """Replace the Python arguments in an error message with flags: `TLS(key='k')` becomes `--cert-key 'k'`."""
-    if "On the command line" in message:  # the message already names the flags, too
+    message = str(error)
+    if isinstance(error, NoCredentials):  # the message already names the flags, too
         return message
 
     def flag(found: re.Match[str]) -> str:

@@ -24,11 +24,12 @@ from typing_extensions import override
 
 from replidict import DictFull, DiskFull, EncodingError, ReplicatedDict, ReplidictError
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
-from replidict.contrib.entries import TimedEntries, is_too_large, lacks_room, log_dropped, ttl_of
+from replidict.contrib.entries import TimedEntries, lacks_room, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
 from replidict.contrib.quota import ensure_quota, max_bytes_of, warn_of_sessions
 from replidict.contrib.settings import dict_and_settings, linearizable_of
+from replidict.errors import ValueTooLarge
 
 _SESSIONS = "session:"
 """Flask-Session's default prefix. It ignores the result of `set`."""
@@ -165,7 +166,7 @@ class ReplidictCache(BaseCache):
             for key in made:
                 if made[key] in failed:
                     _drop_or_raise(failed[made[key]], key)
-        if outdated := [key for key, error in failed.items() if is_too_large(error) or self._max_bytes]:
+        if outdated := [key for key, error in failed.items() if isinstance(error, ValueTooLarge) or self._max_bytes]:
             entries.delete_many(outdated)
         return [key for key in made if made[key] not in failed]
 
@@ -237,6 +238,6 @@ class ReplidictCache(BaseCache):
 
 def _drop_or_raise(error: ReplidictError, key: str) -> None:
     """Log that there is no room for an entry, or raise the error (rule 3)."""
-    if not lacks_room(error) or (is_too_large(error) and f"{key}".startswith(_SESSIONS)):
+    if not lacks_room(error) or (isinstance(error, ValueTooLarge) and f"{key}".startswith(_SESSIONS)):
         raise error
     log_dropped(error)

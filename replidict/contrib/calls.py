@@ -15,6 +15,7 @@ from replidict import AccessDenied, DecodingError, EncodingError, NotCommitted, 
 from replidict.api.for_adapters import redacted
 from replidict.contrib.entries import without_key
 from replidict.contrib.opened import Opener, token_has_ended
+from replidict.errors import MissingRight, TooLarge
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -69,8 +70,8 @@ def _reword(error: Exception, opener: Opener) -> None:
         if isinstance(each, NotCommitted | OutcomeUnknown | TypeError | OverflowError):
             each.args = (redacted(str(each)),)
         each = each.__cause__
-    if isinstance(error, AccessDenied) and " may not " in str(error):
-        error.args = (f"{error}: this adapter needs write access to {' and '.join(opener.needed_prefixes(error))}",)
+    if isinstance(error, MissingRight):
+        error.args = (f"{error}: this adapter needs write access to {' and '.join(opener.needed_prefixes())}",)
 
 
 class ErrorsWithoutKeys:
@@ -91,7 +92,6 @@ class ErrorsWithoutKeys:
             raise DecodingError(f"a value can't be decoded on this machine: {error.__cause__}") from None
         if isinstance(error, EncodingError):
             text = without_key(error)
-            # If the message names an option, the key or value is too large. A pickle would not be smaller.
-            if self._pickle and "Options(" not in text:
+            if self._pickle and not isinstance(error, TooLarge):  # a pickle would not be smaller
                 text += f". Or allow pickles: {self._pickle}"
-            raise EncodingError(text) from None
+            raise type(error)(text) from None

@@ -37,6 +37,7 @@ from replidict import (
 )
 from replidict.api.for_adapters import DatedWrites, Found, Lookup, fits
 from replidict.contrib.keys import DIGEST_LENGTH, digest
+from replidict.errors import ValueTooLarge
 
 DEADLINES = "replidict.expires/"
 """The prefix of the second keys. The entry's key follows it."""
@@ -84,14 +85,9 @@ LOG_EVERY = 60.0
 _log_at = -math.inf
 
 
-def is_too_large(error: ReplidictError) -> bool:
-    """Whether a write has failed because a value exceeds the limit of this process or of its node."""
-    return "Options(max_value_bytes=" in str(error)
-
-
 def lacks_room(error: ReplidictError) -> bool:
     """Whether a write has failed because a value is too large, or the dict or the disk is full."""
-    return isinstance(error, DictFull | DiskFull) or is_too_large(error)
+    return isinstance(error, DictFull | DiskFull | ValueTooLarge)
 
 
 def without_key(error: ReplidictError) -> str:
@@ -292,7 +288,7 @@ class TimedEntries:
         except ReplidictError as error:
             if not lacks_room(error):
                 raise
-            if len(values) < 2 or not is_too_large(error):
+            if len(values) < 2 or not isinstance(error, ValueTooLarge):
                 return dict.fromkeys(values, error)
         else:
             return {}

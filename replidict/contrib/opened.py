@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from replidict import AccessDenied, ReadTimeout, ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import has_failed, prefixes_to_copy, seconds_of, with_timeout
-from replidict.contrib.entries import DEADLINES, TimedEntries, copy_for, prefixes_of
+from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, seconds_of, with_timeout
+from replidict.contrib.entries import TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
 from replidict.runtime.paths import expand_home
@@ -279,10 +279,11 @@ class Opener:
         shared = _opened.get(self._source.key) if isinstance(self._source, Source) else None
         return None if shared is None or shared.must_reopen else shared.d
 
-    def needed_prefixes(self, refusal: AccessDenied) -> list[str]:
-        """Return the prefixes to advise after a refusal. From level 6 on, only old entries have second keys."""
+    def needed_prefixes(self) -> list[str]:
+        """Return the prefixes to advise after a refusal. From level 6 on, only old entries have second keys, so their
+        prefix is named only if the token already has the other one."""
         d = self.current if isinstance(self._source, Source) else self._source
-        has_second_keys = DEADLINES in str(refusal) or (d is not None and TimedEntries(d).is_below_level_6)
+        has_second_keys = d is not None and (may_write(d, self._writes[0]) or TimedEntries(d).is_below_level_6)
         return self._writes if has_second_keys else self._writes[:1]
 
     @property

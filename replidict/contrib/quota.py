@@ -8,9 +8,10 @@ import warnings
 from typing import Any
 from weakref import WeakValueDictionary
 
-from replidict import AccessDenied, NotCommitted, OutcomeUnknown, ReplicatedDict
+from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.api.for_adapters import full_prefix, parse_size, printable, supports_quotas
 from replidict.contrib.entries import before_a_write
+from replidict.errors import MissingRight
 
 logger = logging.getLogger(__name__)
 
@@ -49,9 +50,7 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
     elif present is None or (replace and (present.max_bytes, present.evict) != (max_bytes, True)):
         try:
             d.set_quota(prefix, max_bytes, evict=True)
-        except AccessDenied as error:
-            if " may not " not in str(error):  # the token has ended
-                raise
+        except MissingRight:
             if present is None or not present.evict:
                 _warn(d, prefix, max_bytes, "a token can't set one. Let it write that prefix, and run with the secret")
         except OutcomeUnknown as error:

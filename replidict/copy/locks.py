@@ -34,7 +34,7 @@ from replidict.copy.interfaces import Consensus
 from replidict.copy.key_ranges import PAUSES
 from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
 from replidict.copy.proposals import Proposals, Write, result_of
-from replidict.errors import AccessDenied, LeaseLost, LockLost, OutcomeUnknown, ReplidictError
+from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError, TooManyRequests
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import REQUESTS_MAX
 from replidict.machine.queues import key_of
@@ -241,7 +241,7 @@ class LockRequests:
         """Send a request. If the lock is held, `wait` says whether to queue for it. For `later`, see
         `Proposals.submit`. If the node has stopped, raises the error that stopped it."""
         if self._proposals.has_token and len(self._requests) >= REQUESTS_MAX:  # or it could not reconnect with them all
-            raise AccessDenied(
+            raise TooManyRequests(
                 f"this process holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum for its token"
             )
         self._requests[request.number] = request

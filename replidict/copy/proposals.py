@@ -43,23 +43,23 @@ from replidict.copy.congestion import Congestion
 from replidict.copy.interfaces import Consensus, Level
 from replidict.copy.statistics import Statistics
 from replidict.errors import (
-    AccessDenied,
     DictFull,
     DiskFull,
     EncodingError,
-    LeaseLost,
-    LockLost,
     NotCommitted,
     OutcomeUnknown,
+    QuotaFull,
     ReplidictError,
     StorageError,
+    TooLarge,
+    ValueTooLarge,
     raise_copy,
+    received_class,
 )
 from replidict.machine import commands as cmd
 from replidict.machine.access.work import BATCH_WORK, TOO_MUCH_WORK, work_of
 from replidict.machine.codec import LARGE, encode_large
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
-from replidict.machine.size.eviction import OVER_QUOTA
 from replidict.options import Options
 from replidict.runtime.threads import Latch
 
@@ -82,11 +82,6 @@ for that long."""
 
 LARGE_RESULT = 64 * 1024
 """Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
-
-REFUSALS: dict[str, type[ReplidictError]] = {
-    error.__name__: error for error in (AccessDenied, LeaseLost, LockLost, NotCommitted)
-}
-"""The errors with which the state machine refuses an operation that was valid when it was sent."""
 
 MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
 """The advice in `DictFull`. It is not part of the operation's result, because every node stores that."""
@@ -155,14 +150,15 @@ def result_of(answered: Write) -> cmd.Result:
 def refusal_in(result: str) -> ReplidictError:
     """Return the error for an operation that the state machine has refused."""
     name, _, why = result.partition(": ")
-    if name == DictFull.__name__:
-        if why.startswith(OVER_QUOTA):
-            return DictFull(
-                f"this write was not applied: {why}. Delete keys there, or raise the quota with `replidict quota set`"
-            )
-        return DictFull(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
-    if name in REFUSALS:
-        return REFUSALS[name](f"{why}: this write changed nothing")
+    kind = received_class(name, why)
+    if kind is QuotaFull:
+        return kind(
+            f"this write was not applied: {why}. Delete keys there, or raise the quota with `replidict quota set`"
+        )
+    if kind is DictFull:
+        return kind(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
+    if issubclass(kind, NotCommitted | TooLarge):
+        return kind(f"{why}: this write changed nothing")
     return ReplidictError(f"this write could not be performed, and changed nothing: {result}")
 
 
@@ -587,7 +583,7 @@ class Proposals:
                 if results or not self._consensus.forwarding.has_room(self._options.max_frame_bytes):
                     batch.writes = self._without_values(batch.writes)
                 if len(results) < len(batch.writes):
-                    self._refuse(batch.writes, EncodingError(_too_large(len(batch.command))))
+                    self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
                     return
             if batch.writes:
                 self._statistics.count(len(batch.writes), batch.writes[0].since)

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import CoroutineType, GeneratorType
 from typing import Any
 
-from replidict.errors import EncodingError, SecurityError, brief
+from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
 from replidict.machine.access.rights import outermost
 from replidict.machine.access.work import weight_of
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
@@ -277,7 +277,7 @@ def found_key(key: object, options: Options) -> bytes | None:
 
 def _short_enough(data: bytes, options: Options) -> bytes:
     if len(data) > options.max_key_bytes:
-        raise EncodingError(
+        raise TooLarge(
             f"a key of {len(data)} bytes, encoded, is longer than Options(max_key_bytes={options.max_key_bytes})"
         )
     return data
@@ -287,7 +287,7 @@ def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
     """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
     data = codec.encode(value)
     if len(data) > options.max_value_bytes and (size := len(without_label(data))) > options.max_value_bytes:
-        raise EncodingError(
+        raise ValueTooLarge(
             f"a value of {size} bytes, encoded, is larger than "
             f"Options(max_value_bytes={options.max_value_bytes}): split it, or store it elsewhere"
         )
@@ -313,9 +313,14 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
     return encoded
 
 
+def reworded(error: Exception, text: str) -> EncodingError:
+    """Return an `EncodingError` with this message, whose class still says if `error` was about a size limit."""
+    return type(error)(text) if isinstance(error, TooLarge) else EncodingError(text)
+
+
 def at_key(key: object, error: EncodingError) -> EncodingError:
     """Return a new error whose message also names the key that caused it, for calls with many keys."""
-    return EncodingError(f"{brief(key)}: {error}")
+    return reworded(error, f"{brief(key)}: {error}")
 
 
 def keys_of(keys: Any, single: str = "delete") -> list[Any]:

@@ -33,7 +33,7 @@ from replidict.copy.leases import HeldLease, do_nothing, milliseconds
 from replidict.copy.locks import ASKED, HELD, REFUSED, WAITING
 from replidict.copy.proposals import Write
 from replidict.copy.waiting import Pending, Steps, Waiter, run
-from replidict.errors import AccessDenied, LeaseLost, ReplidictError, raise_copy
+from replidict.errors import LeaseLost, ReplidictError, TooManyRequests, raise_copy
 from replidict.machine import commands as cmd
 from replidict.operations.job_errors import error_text
 from replidict.operations.queues import adopting
@@ -275,7 +275,7 @@ class Prefetcher:
                 self._forget(request)
 
     def _on_refusal(self, error: ReplidictError) -> None:
-        if not (isinstance(error, AccessDenied) and "holds or awaits" in str(error)):
+        if not isinstance(error, TooManyRequests):
             self._error = error
             self._wake()
         elif time.monotonic() >= self._paused_until:

@@ -13,7 +13,7 @@ from typing_extensions import override
 from replidict.errors import DecodingError, EncodingError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, decode_untrusted, quick_decoder, value_of, without_label
 from replidict.machine.equality import equal
-from replidict.operations.arguments import encoded_pairs, encoded_value
+from replidict.operations.arguments import encoded_pairs, encoded_value, reworded
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.typed.conversion import Converter, converter_for, guarded
 from replidict.operations.typed.differences import differences
@@ -159,7 +159,7 @@ class TypedCodec(ValueCodec):
 
     def _refusal(self, key: object, error: Mismatch | EncodingError) -> EncodingError:
         why = f"does not fit {self._converter.name}" if isinstance(error, Mismatch) else "can't be stored"
-        return EncodingError(f"the value for {self._where(key)} {why}: {error}")
+        return reworded(error, f"the value for {self._where(key)} {why}: {error}")
 
     def _field(self, owner: type | None, name: object) -> str:
         return f"the {self._converter.name}" if owner is None else f"{owner.__name__}.{name}"
@@ -226,9 +226,10 @@ class TypedCodec(ValueCodec):
         except (Mismatch, EncodingError) as error:
             if not self.keeps_unknown:
                 return data
-            raise EncodingError(
+            raise reworded(
+                error,
                 f"the value for {self._where(key)} can't keep the stored fields that {self._converter.name} doesn't "
-                f"know: {error}. To drop them, write through a view with keep_unknown=False"
+                f"know: {error}. To drop them, write through a view with keep_unknown=False",
             ) from error
         for each in unknown:
             owner = self._converter.name if each.owner is dict else each.owner.__name__

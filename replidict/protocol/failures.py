@@ -13,11 +13,8 @@ class AttachOnlyError(ReplidictError):
     run the node itself. It can only attach while another program runs the node."""
 
 
-_KINDS: dict[str, type[Exception]] = {
-    kind.__name__: kind
-    for kind in (*vars(errors).values(), ValueError, FileExistsError, AttachOnlyError)
-    if isinstance(kind, type) and issubclass(kind, Exception)
-}
+_OTHERS: dict[str, type[Exception]] = {kind.__name__: kind for kind in (ValueError, FileExistsError, AttachOnlyError)}
+"""The classes that can be sent besides those of `errors`."""
 
 
 def pack(error: Exception) -> tuple[str, str, list[int]]:
@@ -25,9 +22,10 @@ def pack(error: Exception) -> tuple[str, str, list[int]]:
     know is sent as `ReplidictError`."""
     name = type(error).__name__
     numbers = [error.oldest, error.current] if isinstance(error, HistoryLost) else []
-    return name if name in _KINDS else ReplidictError.__name__, str(error), numbers
+    return name if name in errors.BY_NAME or name in _OTHERS else ReplidictError.__name__, str(error), numbers
 
 
 def unpack(name: str, text: str, numbers: Sequence[int] = ()) -> Exception:
     """Return the error that `pack` has described. An unknown name becomes `ReplidictError`."""
-    return _KINDS.get(name, ReplidictError)(text, *numbers)
+    kind = _OTHERS.get(name) or errors.received_class(name, text)
+    return kind(text, *numbers)

@@ -22,8 +22,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Protocol
 
-from replidict.errors import AccessDenied, ReplidictError, SecurityError, StorageError
-from replidict.security import DIFFERENT_SECRETS
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, StorageError, WrongSecret
 from replidict.transport.framing import FrameConnection
 from replidict.transport.proofs import origin_of
 
@@ -134,7 +133,7 @@ class NodeSearch:
     @property
     def has_wrong_secret(self) -> bool:
         """Whether a node has refused this process's secret."""
-        return DIFFERENT_SECRETS in self.reasons()
+        return any(isinstance(each, WrongSecret) for address in self.addresses for each in self._failures(address))
 
     def reasons(self) -> str:
         """Return why each address has failed, for an error message."""

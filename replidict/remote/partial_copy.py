@@ -37,7 +37,7 @@ from replidict.copy.loop import LONGEST_PAUSE
 from replidict.copy.queries import pack_text
 from replidict.copy.reads import Read
 from replidict.copy.watch_history import Cursor, Interest
-from replidict.errors import AccessDenied, ReadTimeout, ReplidictError
+from replidict.errors import AccessDenied, MissingRight, ReadTimeout, ReplidictError
 from replidict.machine.access.guard import LEASES_MAX
 from replidict.machine.access.rights import Access
 from replidict.machine.codec import Codec
@@ -323,7 +323,7 @@ class PartialCopy(RemoteCopy):
         barrier, deadline = self._catching_up
         if barrier.answered or now >= deadline:
             why = access.reads_nothing(unreadable[0])
-            raise AccessDenied(f"{why}: give it that right, or remove the prefix from copy=")
+            raise MissingRight(f"{why}: give it that right, or remove the prefix from copy=")
 
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""

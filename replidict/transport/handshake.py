@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 
 import msgspec
 
-from replidict.errors import AccessDenied, ReplidictError, SecurityError, printable
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, printable, received_class
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
-from replidict.security import DIFFERENT_SECRETS, Security, split_address
+from replidict.security import Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
@@ -184,7 +184,9 @@ _UNDECODABLE = (ValueError, RecursionError, OverflowError)
 
 def error_class(error: WireError) -> type[ReplidictError]:
     """Return the class of the error that a program gets for a failed handshake."""
-    return AccessDenied if error.code == "token" else SecurityError if error.code in _CREDENTIALS else ReplidictError
+    if error.code in _CREDENTIALS:
+        return received_class(SecurityError.__name__, error.text)
+    return AccessDenied if error.code == "token" else ReplidictError
 
 
 @dataclass(frozen=True)
@@ -636,7 +638,7 @@ class WireSession:
             one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
             if self._security.token is not None:
                 self._refuse("secret", f"{other} can't prove that it belongs to the cluster of this token")
-            self._refuse("secret", f"{one} and {other} {DIFFERENT_SECRETS}: give both the same secret=")
+            self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
         self.old_secret = self._sides is not expected[0]
         if self.is_client:
             return

@@ -25,6 +25,7 @@ from replidict.errors import (
     SecurityError,
     StorageError,
 )
+from replidict.security import security_for
 from replidict.testing import Cluster
 from tests.support.clusters import free_addresses
 from tests.support.command import out
@@ -133,7 +134,6 @@ def test_a_wrong_command_line(line: str, why: str) -> None:
         ("let it join with voter=False", "let it join with --no-vote"),
         ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
         ("longer than Options(max_key_bytes=1): split it", None),
-        ("give it secret=. On the command line that is --secret-file", None),
     ],
 )
 def test_errors_name_flags(raised: str, printed: str | None) -> None:
@@ -164,3 +164,9 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
         assert " 1 key, revision 1" in out(d, "status")
         assert " 1 key, revision 1" in out(d, "backup", tmp_path / "backup")
         assert " 1 key: " in repr(d)
+
+
+def test_an_error_that_names_the_flags_itself_is_kept() -> None:
+    """The advice for an unprotected address has both spellings."""
+    with pytest.raises(click.ClickException, match=r"same secret=.*--secret-file"), errors_as_messages():
+        security_for("192.0.2.1:7000", None, None, False)

@@ -28,7 +28,6 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import EncodeError
 
 from replidict import (
-    AccessDenied,
     DictFull,
     DiskFull,
     EncodingError,
@@ -42,6 +41,7 @@ from replidict.api.for_adapters import prefixes_to_copy, with_timeout
 from replidict.contrib.opened import opener
 from replidict.contrib.quota import max_bytes_of
 from replidict.contrib.settings import CHOICES, is_url, settings_of
+from replidict.errors import MissingRight, ValueTooLarge
 
 logger = logging.getLogger("replidict.contrib.celery")
 
@@ -132,9 +132,9 @@ class Site:
     def convert(self, error: ReplidictError) -> Exception:
         """Return the error that Celery should see. It is `ClusterUnavailable` if another attempt may succeed."""
         if isinstance(error, EncodingError):
-            return MessageTooLarge(str(error)) if "max_value_bytes" in str(error) else error
-        if isinstance(error, AccessDenied) and " may not " in str(error):
-            return AccessDenied(f"{error}: Celery needs write access to {self.prefix}")
+            return MessageTooLarge(str(error)) if isinstance(error, ValueTooLarge) else error
+        if isinstance(error, MissingRight):
+            return MissingRight(f"{error}: Celery needs write access to {self.prefix}")
         return error if isinstance(error, DictFull | DiskFull) else ClusterUnavailable(str(error))
 
 

@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from replidict.errors import AccessDenied, brief
+from replidict.errors import AccessDenied, MissingRight, brief
 
 TRANSACT_LOCK = "replidict.transact"
 """The names of the locks that `transact` takes begin with this. The prefix avoids clashes with the program's locks."""
@@ -58,7 +58,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         """Raise `AccessDenied` unless the token may do all of this."""
         for touch in touches:
             if not self.allows(touch):
-                raise AccessDenied(f"the token {self.name!r} may not {_described(touch)}")
+                raise MissingRight(f"the token {self.name!r} may not {_described(touch)}")
 
     def may_read(self, key: Hashable) -> bool:
         """Whether the token may read a key or, for a str, everything that begins with it."""

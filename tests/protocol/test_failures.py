@@ -1,0 +1,40 @@
+"""An error keeps its class on the way to another process, although only released names are sent."""
+
+import pickle
+
+import pytest
+
+from replidict import AccessDenied, EncodingError, Options, errors
+from replidict.copy.proposals import refusal_in
+from replidict.machine import commands as cmd
+from replidict.machine.access.rights import Access, Touch
+from replidict.machine.codec import DEFAULT_CODEC, encode_key
+from replidict.operations.arguments import encoded_key, encoded_value
+from replidict.protocol.failures import pack, unpack
+from replidict.server.feeds.token_feed import check_encoded
+
+SMALL = Options(max_key_bytes=1024, max_value_bytes=1024)
+LONG = "x" * 5000
+TOKEN = Access("""it's "web" may not holds or awaits """, (), ())
+
+
+@pytest.mark.parametrize(
+    ("fail", "public", "internal"),
+    [
+        (lambda: TOKEN.check(Touch("key", "k")), AccessDenied, errors.MissingRight),
+        (lambda: errors.raise_copy(TOKEN.ended()), AccessDenied, AccessDenied),
+        (lambda: encoded_key(LONG, SMALL), EncodingError, errors.TooLarge),
+        (lambda: encoded_value(LONG, DEFAULT_CODEC, SMALL), EncodingError, errors.ValueTooLarge),
+        (lambda: check_encoded(cmd.Put(encode_key(LONG), b""), SMALL), EncodingError, errors.TooLarge),
+        (lambda: check_encoded(cmd.Put(encode_key("k"), LONG.encode()), SMALL), EncodingError, errors.ValueTooLarge),
+    ],
+)
+def test_the_receiver_knows_the_cause(fail, public, internal):
+    """That holds for an answer, for the result of a write, and for a pickle. A token's name can't mislead it."""
+    with pytest.raises(public) as caught:
+        fail()
+    name, text, _ = pack(caught.value)
+    assert name == public.__name__
+    received = unpack(name, text)
+    assert type(received) is type(refusal_in(f"{name}: {text}")) is internal
+    assert type(pickle.loads(pickle.dumps(received))) is internal  # noqa: S301 -- it is our own
