@@ -26,7 +26,9 @@ from __future__ import annotations
 import base64
 import codecs
 import hashlib
+import io
 import ipaddress
+import json
 import os
 import re
 import socket
@@ -37,6 +39,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from replidict.errors import NoCredentials, ReplidictError, SecurityError, brief
@@ -55,6 +58,7 @@ Secret: TypeAlias = str | bytes | Sequence[str | bytes]
 
 SECRET_MIN_BYTES = 8
 
+TYPED_LEVEL = 7  # releases with this feature level ignore the encoding of a secret's file
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
 
@@ -134,6 +138,9 @@ class Security:
     loopback_only: bool = False
     """Whether only loopback connections are allowed. True in plain mode without `insecure=True`."""
     secret: bytes = field(default=b"", repr=False)
+    saved_secret: bytes = field(default=b"", repr=False)
+    """The secret with the byte order mark and the encoding of its file, if that differs. Releases before `TYPED_LEVEL`
+    know only this form."""
     other_secrets: tuple[bytes, ...] = field(default=(), repr=False)
     """Further secrets that a node accepts from those who call it."""
     require_encryption: bool = False
@@ -151,7 +158,7 @@ class Security:
     certificate_ends: float | None = field(default=None, init=False)
     """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
     _silent_until: float = field(default=-inf, init=False, repr=False)
-    _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
+    _keys: dict[tuple[bytes, str], bytes] = field(default_factory=dict, init=False, repr=False)
     _read: _Versions = field(default=None, init=False, repr=False)
     _seen: _Versions = field(default=None, init=False, repr=False)
     _problem: str = field(default="", init=False, repr=False)
@@ -223,25 +230,27 @@ class Security:
         """Names that the nodes' certificates may have instead of the host in the node's address."""
         return () if self.tls is None else tuple(self.tls.names)
 
-    def stretch(self, cluster_id: str) -> bytes:
+    def stretch(self, cluster_id: str, as_saved: bool = False) -> bytes:
         """Derive a cluster's shared key from the secret with scrypt (RFC 7914). The key is empty if there is no secret.
 
         This deliberately takes about 0.1 s and 16 MiB, so that guessing a weak secret from a recorded handshake is
         expensive. Up to `KEYS_MAX` keys are cached. The salt is derived from the cluster id, not random, because the
-        nodes need the same key before they can exchange anything.
+        nodes need the same key before they can exchange anything. `as_saved` chooses `saved_secret`.
         """
         if self.mode != "secret":
             return b""
-        if (known := self._keys.get(cluster_id)) is not None:
+        secret = self.saved_secret if as_saved and self.saved_secret else self.secret
+        if (known := self._keys.get((secret, cluster_id))) is not None:
             return known
-        key = _stretched(self.secret, cluster_id)
+        key = _stretched(secret, cluster_id)
         if len(self._keys) < KEYS_MAX:
-            self._keys[cluster_id] = key
+            self._keys[secret, cluster_id] = key
         return key
 
     def shared_keys(self, cluster_id: str) -> list[bytes]:
-        """Return the result of `stretch`, followed by the keys of the other secrets, which are not cached."""
-        return [self.stretch(cluster_id), *(_stretched(secret, cluster_id) for secret in self.other_secrets)]
+        """Return the keys of the secret as typed and as saved, followed by those of the other secrets."""
+        current = self.stretch(cluster_id), self.stretch(cluster_id, as_saved=True)
+        return [*current, *(_stretched(secret, cluster_id) for secret in self.other_secrets)]
 
 
 def _token_from(function: Callable[[], str]) -> Token:
@@ -249,9 +258,21 @@ def _token_from(function: Callable[[], str]) -> Token:
         text = function()
     except SecurityError:
         raise
+    except UnicodeDecodeError as error:  # `Path.read_text` has found UTF-16
+        text = token_text(error.object)
     except Exception as error:
         raise SecurityError(f"the function given as token= has failed: {type(error).__name__}: {error}") from error
-    return parse_token(text)
+    return _token_in(text)
+
+
+def _token_in(text: object) -> Token:
+    return parse_token(token_text(text) if isinstance(text, str) else text)
+
+
+def _typed_secret(saved: bytes) -> bytes:
+    """Return a secret without the traces of its file's encoding, unless too little would be left of it."""
+    typed = as_typed(saved)
+    return typed if len(typed) >= SECRET_MIN_BYTES else saved
 
 
 def _stretched(secret: bytes, cluster_id: str) -> bytes:
@@ -301,16 +322,20 @@ def security_for(
             raise ValueError("a program with token= needs neither secret= nor tls=: give only one of them")
         if callable(token):
             return Security("secret", token=_token_from(token), token_function=token)
-        return Security("secret", token=parse_token(token))
+        return Security("secret", token=_token_in(token))
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
     if tls is not None:
         return Security("tls", tls=tls, host=endpoints[0][1])
     if secret is not None:
-        current, *others = secrets_of(secret)
-        if (problem := byte_order_mark_in(secret)) is not None:
-            logger.warning("%s", problem)
-        return Security("secret", secret=current, other_secrets=tuple(others))
+        saved, *others = secrets_of(secret)
+        current = _typed_secret(saved)
+        return Security(
+            "secret",
+            secret=current,
+            saved_secret=b"" if saved == current else saved,
+            other_secrets=tuple(dict.fromkeys([*others, *map(_typed_secret, others)])),
+        )
     exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
@@ -324,21 +349,6 @@ def security_for(
     security = Security("plain", require_encryption=require_encryption)
     logger.warning("%s listens with insecure=True: anyone who reaches it can read and write this dict", exposed)
     return security
-
-
-def byte_order_mark_in(secret: Secret) -> str | None:
-    """Return an explanation if a secret begins with a byte order mark, which some editors add to a file.
-
-    The mark is not removed, because the other nodes of a running cluster may have read the same file.
-    """
-    marks = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
-    if (raw := next((each for each in secrets_of(secret) if each.startswith(marks)), None)) is None:
-        return None
-    encoding = "UTF-8" if raw.startswith(codecs.BOM_UTF8) else "UTF-16"
-    return (
-        f"the secret begins with the byte order mark (BOM) of {encoding}, so it differs from the same text without "
-        "one. Unless all nodes have the mark, save the secret's file as UTF-8 without a BOM"
-    )
 
 
 def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
@@ -563,3 +573,47 @@ def _end_of_certificate(file: str | os.PathLike[str]) -> float | None:
         return datetime.strptime(f"{century}{end}+0000", "%Y%m%d%H%M%S%z").timestamp()
     except ValueError:
         return None
+
+
+# -- files with secrets and tokens -------------------------------------------------------------------------------------
+#
+# Notepad may begin a file with a byte order mark, and Windows PowerShell redirects output as UTF-16.
+
+
+_MISREAD_MARKS = tuple(mark.decode("latin-1") for mark in (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+"""What `read_text()` makes of a byte order mark, with the default encoding of Windows in Western countries."""
+
+
+def read_secret(file: Path) -> bytes:
+    """Return the secret in a file without surrounding whitespace, or nothing if the file is blank. Raises `OSError`.
+
+    The encoding is kept, because nodes before 0.7.0 take it for a part of the secret.
+    """
+    data = file.read_bytes()
+    if not as_typed(data):
+        return b""
+    try:
+        return io.TextIOWrapper(io.BytesIO(data), encoding="utf-8").read().strip().encode()
+    except UnicodeDecodeError:
+        return data.strip()
+
+
+def token_text(saved: str | bytes) -> str:
+    """Return the token in the content of a file. The caller must check its form."""
+    data = saved.encode(errors="replace") if isinstance(saved, str) else saved
+    return as_typed(data).decode(errors="replace").strip()
+
+
+def as_typed(saved: bytes) -> bytes:
+    """Convert text that has a byte order mark, or is in UTF-16, to plain UTF-8 without surrounding whitespace.
+    Anything else, such as random bytes, is returned unchanged."""
+    encoding = json.detect_encoding(saved)
+    for data in (saved, saved + b"\n"):  # `strip` cuts the last newline of big-endian UTF-16 in half
+        with suppress(UnicodeError):
+            text = data.decode(encoding)
+            if text.startswith(_MISREAD_MARKS):
+                return as_typed(text.encode("latin-1"))
+            lines = text.strip().splitlines()
+            if encoding != "utf-8" and all(map(str.isprintable, lines)):
+                return "\n".join(lines).encode()
+    return saved

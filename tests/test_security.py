@@ -67,15 +67,6 @@ def test_weak_secrets_are_refused(secret: object) -> None:
     assert "1234567" not in str(caught.value)
 
 
-@pytest.mark.parametrize(("encoding", "name"), [("utf-8-sig", "UTF-8"), ("utf-16", "UTF-16")])
-def test_a_byte_order_mark_is_named_and_kept(caplog, encoding, name):
-    """A warning names a byte order mark in the secret. It stays part of the secret, which running nodes may share."""
-    secret = SECRET.encode(encoding)
-    assert security_for("127.0.0.1:7000", None, secret, False).secret == secret
-    assert f"byte order mark (BOM) of {name}" in caplog.text
-    assert SECRET not in caplog.text
-
-
 def test_str_and_bytes_secrets_are_the_same() -> None:
     """The same secret as str and as bytes gives the same key. Another secret or another cluster gives another key."""
     key = security_for("127.0.0.1:7000", None, SECRET, False).stretch("c")

@@ -36,6 +36,8 @@ from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
 from replidict.operations.prefetch import Prefetched as Prefetched
 from replidict.operations.prefetch import Prefetcher as Prefetcher
 from replidict.options import parse_size as parse_size
+from replidict.security import read_secret as read_secret
+from replidict.security import token_text as token_text
 from replidict.status import Quota
 from replidict.version import OLDEST
 

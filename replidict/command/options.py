@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import io
 import math
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -18,12 +17,12 @@ from typing_extensions import override
 
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
-from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError, printable
+from replidict.errors import OutcomeUnknown, ReplidictError, printable
 from replidict.options import parse_size
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
-from replidict.security import TLS, Secret, byte_order_mark_in, is_loopback, member_of, security_for, split_address
+from replidict.security import TLS, Secret, is_loopback, member_of, read_secret, security_for, split_address, token_text
 from replidict.token_keys import PREFIX, parse_token
 
 
@@ -120,12 +119,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
             command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
             return
         tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_files)
-        try:
-            command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
-        except SecurityError as error:
-            if secret is not None and (problem := byte_order_mark_in(secret)) is not None:
-                raise SecurityError(f"{error}. The likely cause: {problem}") from error
-            raise
+        command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
 
     return wrapped
 
@@ -138,18 +132,14 @@ def _secret(files: tuple[Path, ...]) -> Secret | None:
     return None if value is None else os.fsencode(value)
 
 
-def _read_secret(file: Path) -> str | bytes:
-    """Return the secret in a file: a str if the file is valid UTF-8, and bytes otherwise."""
+def _read_secret(file: Path) -> bytes:
     try:
-        given = file.read_bytes()
+        given = read_secret(file)
     except OSError as error:
         raise Failure(f"--secret-file: can't read the secret: {error}", 7) from error
-    if not given.strip():
+    if not given:
         raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", 7)
-    try:  # decode it as UTF-8, regardless of the locale, and strip whitespace such as the final newline
-        return io.TextIOWrapper(io.BytesIO(given), encoding="utf-8").read().strip()
-    except UnicodeDecodeError:
-        return given.strip()
+    return given
 
 
 def _token_in_use(file: Path | None) -> str | None:
@@ -168,9 +158,10 @@ def _token(file: Path | None) -> str | None:
     if file is None:
         if not (text := os.environ.get("REPLIDICT_TOKEN")):
             return None
+        text = token_text(text)
     else:
         try:
-            text = file.read_text(encoding="utf-8-sig", errors="replace")
+            text = token_text(file.read_bytes())
         except OSError as error:
             if PREFIX in str(file):  # don't repeat it
                 raise Failure("--token-file takes the name of a file, not the token itself", 7) from None

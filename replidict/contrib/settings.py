@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from replidict import Options, SecurityError
+from replidict.api.for_adapters import read_secret, token_text
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -122,7 +123,7 @@ class TokenFile:
 
     def __call__(self) -> str:
         """Return the token, or raise `SecurityError`."""
-        text = str(read_file(self.path, "token_file")).removeprefix("\ufeff")
+        text = token_text(read_file(self.path, "token_file"))
         if not is_token(text):
             raise SecurityError(f"`token_file`: {self.path} must contain one token from `replidict token create`")
         return text
@@ -134,7 +135,7 @@ class SecretFiles:
 
     paths: tuple[str, ...]
 
-    def read(self) -> list[str | bytes]:
+    def read(self) -> list[bytes]:
         """Return the secrets, or raise `SecurityError`."""
         return [read_file(path, "secret_file") for path in self.paths]
 
@@ -162,13 +163,10 @@ def _absolute(file: str | os.PathLike[str]) -> str:
     return str(expand_home(file).absolute())
 
 
-def read_file(path: str, setting: str) -> str | bytes:
-    """Read a file as the command reads `--secret-file`: as text if it is UTF-8, and without surrounding whitespace."""
-    content: str | bytes
+def read_file(path: str, setting: str) -> bytes:
+    """Read a file as the command reads `--secret-file`. Raises `SecurityError` if it is unreadable or empty."""
     try:
-        content = expand_home(path).read_text("utf-8").strip()
-    except UnicodeDecodeError:
-        content = expand_home(path).read_bytes().strip()
+        content = read_secret(expand_home(path))
     except OSError as error:
         raise SecurityError(f"`{setting}`: can't read {path}: {error.strerror}") from None
     if not content:

@@ -30,7 +30,7 @@ from replidict.runtime.operating_system import listen_alone, usable_host
 from replidict.runtime.stop_signals import StopRequests
 from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
-from replidict.security import is_loopback
+from replidict.security import is_loopback, token_text
 from replidict.token_keys import is_token
 
 # -- server -----------------------------------------------------------------------------------------------------------
@@ -90,12 +90,12 @@ def token_of(file: Path | None) -> str | None:
     """
     source = "REPLIDICT_HTTP_TOKEN" if file is None else str(file)
     try:
-        token = os.environ.get("REPLIDICT_HTTP_TOKEN") if file is None else file.read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
+        saved = os.environ.get("REPLIDICT_HTTP_TOKEN") if file is None else file.read_bytes()
+    except OSError as error:
         raise SecurityError(f"{source}: can't read the token for HTTP: {error}") from error
-    if token is None:
+    if saved is None:
         return None
-    token = token.strip()
+    token = token_text(saved)
     if len(token) < TOKEN_MIN_BYTES or not all("!" <= char <= "~" for char in token):
         raise SecurityError(
             f"{source}: a token for HTTP has at least {TOKEN_MIN_BYTES} characters of ASCII, and no spaces: make one "

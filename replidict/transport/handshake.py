@@ -16,7 +16,7 @@ from replidict.errors import AccessDenied, ReplidictError, SecurityError, printa
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
-from replidict.security import Security, split_address
+from replidict.security import TYPED_LEVEL, Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
@@ -503,7 +503,8 @@ class WireSession:
         if (token := security.token) is not None:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
-            key = self._keys[0] if self._keys else security.stretch(self.peer.cluster_id)
+            as_saved = self.peer.release.level < TYPED_LEVEL
+            key = self._keys[1 if as_saved else 0] if self._keys else security.stretch(self.peer.cluster_id, as_saved)
             self._sides = sides_of(key, transcript)
         else:
             self._sides = Side(), Side()
@@ -639,7 +640,7 @@ class WireSession:
             if self._security.token is not None:
                 self._refuse("secret", f"{other} can't prove that it belongs to the cluster of this token")
             self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
-        self.old_secret = self._sides is not expected[0]
+        self.old_secret = self._sides not in expected[:2]  # the current secret has two keys
         if self.is_client:
             return
         self.proven = True

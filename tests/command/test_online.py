@@ -492,17 +492,6 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
         assert out(address, "keys", *given[2:], REPLIDICT_CERT_NAME="other.example replidict.example") == ""
 
 
-@pytest.mark.parametrize(("encoding", "name"), [("utf-8-sig", "UTF-8"), ("utf-16", "UTF-16")])
-def test_a_secret_file_with_a_byte_order_mark(tmp_path, encoding, name):
-    """If the right secret is refused because of its file's encoding, the error names that encoding."""
-    (tmp_path / "secret").write_bytes(f"{SECRET}\r\n".encode(encoding))
-    (address,) = free_addresses(1)
-    with ReplicatedDict(tmp_path / "n", address=address, secret=SECRET):
-        done = run(address, "keys", "--secret-file", tmp_path / "secret")
-    assert done.exit_code == 7
-    assert f"byte order mark (BOM) of {name}" in done.stderr
-
-
 def test_no_secret_is_an_option() -> None:
     """No option takes a secret itself, because all users of a machine can see command lines."""
     for command in main.commands.values():

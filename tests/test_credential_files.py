@@ -1,0 +1,58 @@
+"""Secrets and tokens as Notepad and PowerShell save them."""
+
+import pytest
+
+from replidict import ReplicatedDict, SecurityError
+from replidict.contrib.settings import SecretFiles, TokenFile
+from replidict.http.server import token_of
+from replidict.security import as_typed, read_secret, security_for
+from replidict.token_keys import new_token, parse_token
+from tests.support.clusters import free_addresses
+from tests.support.command import out
+from tests.support.wire import SECRET
+
+ADDRESS = "127.0.0.1:7000"
+
+every_encoding = pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+
+
+def save(file, text, encoding="utf-16-le"):
+    file.write_bytes(f"\ufeff{text}\r\n".encode(encoding))
+    return file
+
+
+@every_encoding
+def test_a_secret_is_what_was_typed(tmp_path, encoding):
+    """That includes a program that reads the file itself, with the default encoding of Windows."""
+    file = save(tmp_path / "secret", SECRET, encoding)
+    for given in (SecretFiles((str(file),)).read(), file.read_bytes(), file.read_text("cp1252").strip()):
+        assert security_for(ADDRESS, None, given, False).secret == SECRET.encode()
+    assert token_of(save(file, "token-for-http", encoding)) == "token-for-http"
+    with pytest.raises(SecurityError, match="is empty"):
+        SecretFiles((str(save(file, "", encoding)),)).read()
+
+
+@every_encoding
+def test_a_token_is_what_was_typed(tmp_path, encoding):
+    """That includes `token=Path(...).read_text`, which the guide recommends."""
+    token = new_token()
+    file = save(tmp_path / "token", token, encoding)
+    for given in (TokenFile(str(file)), file.read_text, file.read_text("cp1252")):
+        assert security_for(ADDRESS, None, None, False, token=given).token == parse_token(token)
+
+
+@pytest.mark.parametrize("secret", [b" spaces count ", "pässwörter".encode(), bytes(range(32)), b"\xff\xfe" * 8])
+def test_other_secrets_are_unchanged(secret):
+    """Random bytes may begin like UTF-16."""
+    assert as_typed(secret) == secret
+
+
+def test_differently_saved_files_fit_together(tmp_path):
+    """None of them counts as an old secret."""
+    (address,) = free_addresses(1)
+    secret = read_secret(save(tmp_path / "notepad", SECRET, "utf-8"))
+    with ReplicatedDict(tmp_path / "n", address=address, secret=secret) as d:
+        out(d, "set", "k", "v", "--secret-file", save(tmp_path / "powershell", SECRET))
+        assert out(d, "keys", "--token-file", save(tmp_path / "token", d.create_token("t", read=[""]))) == "k\n"
+        with ReplicatedDict.connect(address, secret=SECRET) as program:
+            assert program["k"] == "v" and not program.status().old_secret
