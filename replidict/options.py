@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
@@ -234,3 +235,45 @@ def parse_size(text: str) -> int:
         raise ValueError(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
     whole, fraction, unit, binary = found.groups("")
     return int(int(whole + fraction) * (1024 if binary else 1000) ** " kmgt".index(unit) // 10 ** len(fraction))
+
+
+_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+# A capital M is not a unit, because it often means months.
+_AMOUNT = r"(\d+(?:\.\d+)?) ?((?i:(?:second|sec|minute|min|hour|hr|day|week)s?|[shdw])|ms|m)"
+DURATION = rf"{_AMOUNT}(?:,? ?(?:and )?{_AMOUNT})*"
+"""The pattern of a duration with units."""
+
+
+def parse_duration(text: str) -> float:
+    """Read a number of seconds, or a duration such as `30d`, `1h30m` or `2 weeks`. Raises `ValueError`."""
+    with suppress(ValueError):
+        return float(text)
+    if not re.fullmatch(DURATION, text.strip()):
+        raise ValueError(f"{text!r} is not a duration: give a number of seconds, or one such as 500ms, 1h30m or 30d")
+    amounts = re.findall(_AMOUNT, text.lower())
+    return sum(float(number) * _UNIT_SECONDS[unit if unit == "ms" else unit[0]] for number, unit in amounts)
+
+
+OPTION_TYPES = {field.name: str(field.type).split(" | ") for field in fields(Options)}
+"""The names of all options, and the names of the types that each may have."""
+
+
+def parse_option(name: str, text: str) -> object:
+    """Read the value of an option from a flag or a URL. Raises `ValueError`. Only `Options` checks its range."""
+    kinds, word = OPTION_TYPES[name], text.strip().lower()
+    if "None" in kinds and word in ("none", "null"):
+        return None
+    if "_bytes" in name:
+        return parse_size(text)
+    if "float" in kinds:
+        return parse_duration(text)
+    if "bool" in kinds:
+        if word in ("true", "t", "yes", "y", "on", "1"):
+            return True
+        if word in ("false", "f", "no", "n", "off", "0"):
+            return False
+        raise ValueError(f"{text!r} is not a valid boolean: give true or false")
+    try:
+        return int(text) if "int" in kinds else text
+    except ValueError:
+        raise ValueError(f"{text!r} is not a valid integer") from None

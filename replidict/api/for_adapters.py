@@ -35,6 +35,9 @@ from replidict.operations.operations import Modifiers
 from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
 from replidict.operations.prefetch import Prefetched as Prefetched
 from replidict.operations.prefetch import Prefetcher as Prefetcher
+from replidict.options import OPTION_TYPES as OPTION_TYPES
+from replidict.options import parse_duration as parse_duration
+from replidict.options import parse_option as parse_option
 from replidict.options import parse_size as parse_size
 from replidict.security import read_secret as read_secret
 from replidict.security import token_text as token_text

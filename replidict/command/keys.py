@@ -90,7 +90,9 @@ def _fence(text: str) -> tuple[str, int]:
 @click.option("-l", "--literal", is_flag=True, help="Parse the value as JSON or a Python literal.")
 @click.option("--if-absent", is_flag=True, help="Store only if the key doesn't exist.")
 @click.option("--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Store only at revision N.")
-@click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Delete the key after this time.")
+@click.option(
+    "--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Delete the key after a time such as 90s or 30d."
+)
 @click.option("--fence", type=_fence, metavar="NAME:TOKEN", help="Store only if the lock is held with this token.")
 @as_json_option
 @reaching

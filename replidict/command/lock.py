@@ -74,9 +74,9 @@ PASSED_ON = (*STOPPING, "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGTSTP")
 @click.argument("command", metavar="-- COMMAND [ARGUMENT]...", nargs=-1, type=click.UNPROCESSED)
 @click.option("--shared", is_flag=True, help="Hold the lock together with other shared holders.")
 @click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
-@click.option("--wait", type=Seconds(0), metavar="SECONDS", help="Give up after this time, instead of never.")
+@click.option("--wait", type=Seconds(0), metavar="TIME", help="Give up after this time, instead of never.")
 @click.option(
-    "--ttl", type=Seconds(SHORTEST_TTL), default=10.0, show_default=True, metavar="SECONDS",
+    "--ttl", type=Seconds(SHORTEST_TTL), default=10.0, show_default=True, metavar="TIME",
     help="How long a dead holder keeps it.",
 )  # fmt: skip
 @node_options

@@ -16,7 +16,7 @@ import click
 from typing_extensions import override
 
 from replidict.command.node_options import options_of
-from replidict.command.options import PATH, Protection, bytes_of, protected
+from replidict.command.options import PATH, Protection, bytes_of, duration_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
@@ -62,18 +62,19 @@ logger = logging.getLogger(__name__)
     help="The highest leads; 0 never. Default: 1.",
 )  # fmt: skip
 @click.option(
-    "--heartbeat", default=Options.heartbeat, show_default=True, metavar="SECONDS", help="Time between heartbeats."
-)
+    "--heartbeat", type=duration_of, default=Options.heartbeat, show_default=True, metavar="TIME",
+    help="Time between heartbeats.",
+)  # fmt: skip
 @click.option(
-    "--election-timeout", default=Options.election_timeout, show_default=True, metavar="SECONDS",
+    "--election-timeout", type=duration_of, default=Options.election_timeout, show_default=True, metavar="TIME",
     help="Wait before an election.",
 )  # fmt: skip
 @click.option(
-    "--replace-after", default=Options.replace_after, show_default=True, metavar="SECONDS",
+    "--replace-after", type=duration_of, default=Options.replace_after, show_default=True, metavar="TIME",
     help="Wait to replace a voter.",
 )  # fmt: skip
 @click.option(
-    "--forget-after", default=Options.forget_after, show_default=True, metavar="SECONDS",
+    "--forget-after", type=duration_of, default=Options.forget_after, show_default=True, metavar="TIME",
     help="Wait to forget a standby.",
 )  # fmt: skip
 @click.option(
@@ -82,12 +83,13 @@ logger = logging.getLogger(__name__)
 )  # fmt: skip
 @click.option("--archive", envvar="REPLIDICT_ARCHIVE", metavar="URL", help="Keep a copy in this folder or bucket.")
 @click.option(
-    "--archive-interval", default=Options.archive_interval, show_default=True, metavar="SECONDS",
+    "--archive-interval", type=duration_of, default=Options.archive_interval, show_default=True, metavar="TIME",
     help="Time between uploads.",
 )  # fmt: skip
 @click.option(
-    "--archive-retain", default=Options.archive_retain, metavar="SECONDS", help="History to keep.  [default: a week]"
-)
+    "--archive-retain", type=duration_of, default=Options.archive_retain, metavar="TIME",
+    help="History to keep, as 30d.  [default: 7d]",
+)  # fmt: skip
 @click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
 @protected
 @click.option("--require-encryption", is_flag=True, help="Refuse to run without a secret or TLS.")

@@ -16,10 +16,11 @@ import click
 
 from replidict.archive.files import local_time
 from replidict.archive.replay import When
+from replidict.options import DURATION, parse_duration
 
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-_AMOUNT = r"(\d+(?:\.\d+)?) ?((?:second|sec|minute|min|hour|hr|day|week)s?|[smhdw])"
-_AGO = re.compile(rf"(?:{_AMOUNT},? ?(?:and )?)+ ago")
+_AGO = re.compile(rf"({DURATION}),? ago")
+# File names can't have colons on every system, so they often have 14-05 for 14:05.
+_DASHED = re.compile(r"(\d{4}-?\d\d-?\d\d)([^\d+])(\d\d-\d\d(?:-\d\d)?)(?![\d:])(.*)")
 _CLOCK = re.compile(
     r"(?:(?P<date>.*?)(?:,? |(?<=\d)[t_]|(?<=\d{4}):))?(?P<hour>\d\d?):(?P<minute>\d\d)"
     r"(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?(?: ?(?P<half>[ap]m)\b)?(?P<early_year> \d{4})?"
@@ -68,9 +69,9 @@ def parse_moment(text: str, now: dt.datetime | None = None) -> When:
 def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
     if text.lower() == "now":
         return now
-    if _AGO.fullmatch(text.lower()):
-        amounts = re.findall(_AMOUNT, text.lower())
-        return now - dt.timedelta(seconds=sum(float(number) * _SECONDS[unit[0]] for number, unit in amounts))
+    if ago := _AGO.fullmatch(text.lower()):
+        return now - dt.timedelta(seconds=parse_duration(ago[1]))
+    text = _with_colons(text)
     if re.fullmatch(r"@\d+(\.\d+)?|\d{10}\.\d+", text):  # a Unix time, as `--json` prints it
         return dt.datetime.fromtimestamp(float(text.lstrip("@")), dt.UTC)
     if _ISO.fullmatch(text):
@@ -91,6 +92,17 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
         (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or ""), now.astimezone(zone).date()
     )
     return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else name.upper())
+
+
+def _with_colons(text: str) -> str:
+    """Turn `2026-12-28_14-05` into `2026-12-28 14:05`. Any other form is returned unchanged."""
+    if (match := _DASHED.fullmatch(text)) is None:
+        return text
+    day, separator, clock, zone = match.groups()
+    hour, minute, *second = clock.split("-")
+    if separator in "Tt " and not (second or zone):  # in ISO 8601, this is an hour and its offset from UTC
+        raise _Unclear(f"is ambiguous: write {hour}:{minute} for the time, or {hour}:00-{minute}:00 for an offset")
+    return f"{day} {clock.replace('-', ':')}{zone}"
 
 
 def _parse_zone(name: str) -> dt.tzinfo | None:

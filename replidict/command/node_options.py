@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import fields
 from difflib import get_close_matches
-from typing import Any, get_args, get_type_hints
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from replidict.command.options import bytes_of
-from replidict.options import Options
-
-_PARSERS: dict[type, click.ParamType[Any]] = {bool: click.BOOL, int: click.INT, float: click.FLOAT}
+from replidict.options import OPTION_TYPES, Options, parse_option
 
 
 def options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
@@ -24,8 +20,8 @@ def options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
     for assignment in assignments:
         try:
             name, value = _parse(assignment)
-        except click.BadParameter as error:
-            raise click.UsageError(f"--option {assignment!r}: {error.message}") from None
+        except ValueError as error:
+            raise click.UsageError(f"--option {assignment!r}: {error}") from None
         if name in given and given[name] != value:
             raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
         given[name] = value
@@ -36,13 +32,9 @@ def _parse(assignment: str) -> tuple[str, object]:
     name, _, text = (part.strip() for part in assignment.partition("="))
     name = name.replace("-", "_")
     if not text:
-        raise click.BadParameter("write NAME=VALUE, as in lease_reads=true")
-    if name not in (names := [field.name for field in fields(Options)]):
-        similar = get_close_matches(name.lower(), names, 1)
-        advice = f"Did you mean {similar[0]}?" if similar else f"The options are {', '.join(names)}"
-        raise click.BadParameter(f"there is no such option. {advice}")
-    annotation = get_type_hints(Options)[name]
-    kind, *others = get_args(annotation) or [annotation]
-    if type(None) in others and text.lower() == "none":
-        return name, None
-    return name, bytes_of(text) if "_bytes" in name else _PARSERS.get(kind, click.STRING)(text)
+        raise ValueError("write NAME=VALUE, as in lease_reads=true")
+    if name not in OPTION_TYPES:
+        similar = get_close_matches(name.lower(), OPTION_TYPES, 1)
+        advice = f"Did you mean {similar[0]}?" if similar else f"The options are {', '.join(OPTION_TYPES)}"
+        raise ValueError(f"there is no such option. {advice}")
+    return name, parse_option(name, text)

@@ -18,7 +18,7 @@ from typing_extensions import override
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, printable
-from replidict.options import parse_size
+from replidict.options import parse_duration, parse_size
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
@@ -58,6 +58,14 @@ def bytes_of(text: str) -> int:
     """Like `parse_size`, for an option or an argument."""
     try:
         return parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def duration_of(given: str | float) -> float:
+    """Like `parse_duration`, for an option or its default."""
+    try:
+        return parse_duration(str(given))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -191,11 +199,11 @@ DEFAULT_NODE = "localhost:9001"
 
 
 class Seconds(click.FloatRange):
-    """An option type for a time in seconds within a range. Refuses NaN, which `click.FloatRange` accepts."""
+    """An option type for a duration within a range, in seconds or with units. Unlike its base class, it refuses NaN."""
 
     @override
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        seconds: float = super().convert(value, param, ctx)
+        seconds: float = super().convert(duration_of(value), param, ctx)
         if math.isnan(seconds):
             self.fail(f"{value} is not a number of seconds", param, ctx)
         return seconds
@@ -219,7 +227,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         help="Node, or a list with commas.",
     )  # fmt: skip
     timeout = click.option(
-        "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
+        "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="TIME",
         help="Time limit for each reply.",
     )  # fmt: skip
     token = click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")

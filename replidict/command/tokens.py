@@ -31,7 +31,7 @@ def token_commands() -> None:
 @click.argument("name", type=utf8)
 @click.option("--read", type=utf8, multiple=True, metavar="PREFIX", help="Allow reading here; repeatable.")
 @click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Allow reading and writing; repeatable.")
-@click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Let the token expire after this time.")
+@click.option("--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Let the token expire after this time.")
 @as_json_option
 @asking
 def create(
@@ -56,7 +56,7 @@ def create(
 @click.argument("name", type=utf8)
 @click.option("--read", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may read; repeatable.")
 @click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may write; repeatable.")
-@click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Let it expire this long from now.")
+@click.option("--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Let it expire this long from now.")
 @click.option(
     "--unset", type=click.Choice(["read", "write", "ttl"]), multiple=True, help="Remove these prefixes, or the expiry."
 )

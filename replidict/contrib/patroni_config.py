@@ -6,14 +6,14 @@ import os
 import re
 import tempfile
 from contextlib import suppress
-from dataclasses import fields
 from typing import Any, Final
 
 import msgspec
 
 from replidict import TLS, Options, StorageError
+from replidict.api.for_adapters import OPTION_TYPES
 from replidict.contrib.opened import open_dict
-from replidict.contrib.settings import SecretFiles, listed, read_file, settings_of, with_files
+from replidict.contrib.settings import SecretFiles, argument_of, listed, read_file, settings_of, with_files
 
 SECTION: Final = "replidict"
 
@@ -69,6 +69,9 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             if isinstance(location := section.get("data_dir"), str) and "path" not in section:
                 settings = settings_of(location, section)
                 settings["data_dir"] = settings.pop("path")
+                from_url = settings.keys() - section.keys()
+                if options := {name: settings.pop(name) for name in from_url if name in OPTION_TYPES}:
+                    settings["options"] = dict(settings.get("options") or {}) | options
                 section = settings
         try:
             return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings
@@ -121,11 +124,12 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
 
     def _common(self) -> dict[str, Any]:
         """Return the arguments that both members and clients take."""
-        if unknown := self.options.keys() - {field.name for field in fields(Options)}:
+        if unknown := self.options.keys() - OPTION_TYPES.keys():
             raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
         tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=listed(self.tls.names))
         names = "secret", "secret_file", "token", "token_file", "insecure", "max_feature_level"
-        options = msgspec.convert(self.options, Options, strict=False)
+        given = {name: argument_of(name, value) for name, value in self.options.items()}
+        options = msgspec.convert(given, Options, strict=False)
         return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})
 
 

@@ -8,6 +8,7 @@ A URL may contain a secret, so no error repeats it.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Iterable, Mapping
@@ -16,7 +17,7 @@ from typing import Any, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from replidict import Options, SecurityError
-from replidict.api.for_adapters import read_secret, token_text
+from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, read_secret, token_text
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -33,10 +34,8 @@ _SERVER = re.compile(r"[^/\\]{2,}://.*|[^/\\]+:\d{4,5}", re.DOTALL)
 
 _BOOLEANS = {"true": True, "false": False}
 _FLAGS = {"voter", "insecure", "share", "linearizable", "pickle"}
-_NUMBERS: dict[str, type] = {
-    "timeout": float, "ttl": float, "leader_priority": int, "voter_count": int, "default_timeout": int,
-    "MAX_ENTRIES": int, "CULL_FREQUENCY": int, "max_feature_level": int,
-}  # fmt: skip
+_DURATIONS = {"timeout", "ttl"}
+_INTEGERS = {"leader_priority", "voter_count", "MAX_ENTRIES", "CULL_FREQUENCY"}
 
 
 def is_url(location: object) -> bool:
@@ -94,10 +93,19 @@ def argument_of(name: str, value: Any) -> Any:
         if value.lower() not in _BOOLEANS:
             raise ValueError(f"{name}={value!r}: must be True or False")
         return _BOOLEANS[value.lower()]
+    if name in _INTEGERS:
+        try:
+            return int(value)
+        except ValueError:
+            raise ValueError(f"{name}={value!r}: must be a whole number") from None
     try:
-        return _NUMBERS.get(name, str)(value)
-    except ValueError:
-        raise ValueError(f"{name}={value!r}: must be a {'whole ' * (_NUMBERS[name] is int)}number") from None
+        if name in OPTION_TYPES:
+            return parse_option(name, value)
+        if name == "default_timeout":  # cachelib takes only whole seconds
+            return math.ceil(parse_duration(value))
+        return parse_duration(value) if name in _DURATIONS else value
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"{name}: {error}") from None
 
 
 def listed(value: str | Iterable[str] | None) -> list[str]:
@@ -142,10 +150,12 @@ class SecretFiles:
 
 def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Turn `token_file` into a `TokenFile` as `token`, and `secret_file` into `SecretFiles` as `secret`. Reads no
-    file. Also moves `max_feature_level` into the `options`."""
+    file. Also moves the fields of `Options` into the `options`."""
     found = dict(arguments)
-    if (level := found.pop("max_feature_level", None)) is not None:
-        found["options"] = replace(found.get("options") or Options(), max_feature_level=level)
+    if found.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
+        found.pop("max_feature_level", None)
+    if given := {name: argument_of(name, found.pop(name)) for name in OPTION_TYPES if name in found}:
+        found["options"] = replace(found.get("options") or Options(), **given)
     for name in ("token", "secret"):
         if found.get(name) is not None and found.get(f"{name}_file") is not None:
             raise ValueError(f"give either `{name}` or `{name}_file`, not both")

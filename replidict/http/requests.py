@@ -17,6 +17,7 @@ from starlette.types import Scope
 from replidict.api.transaction import Commit
 from replidict.http.problems import Problem
 from replidict.machine.codec import encode_key, to_json
+from replidict.options import parse_duration
 
 # -- request parameters -----------------------------------------------------------------------------------------------
 #
@@ -151,11 +152,13 @@ def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> fl
     if text is None:
         return None
     try:
-        value = float(text) if text.isascii() and "_" not in text else math.nan
+        value = parse_duration(text) if text.isascii() and "_" not in text else math.nan
     except ValueError:
         value = math.nan
     if not 0 <= value <= most:
-        raise Problem("bad-argument", f"{name}={text[:40]!r}: must be a number of seconds from 0 to {most:g}")
+        raise Problem(
+            "bad-argument", f"{name}={text[:40]!r}: must be a number of seconds from 0 to {most:g}, or like 1m30s"
+        )
     return value
 
 

@@ -30,6 +30,7 @@ def in_new_york():
         "Mon Dec 28 03:05:00 EST 2026", "Mon Dec 28 03:05:00 2026", "Mon, 28 Dec 2026 08:05:00 GMT",
         "12/28/2026, 3:05:00\u202fAM", "28.12.2026, 03:05:00", "28/Dec/2026:08:05:00 +0000", "09:05 Europe/Berlin",
         "2026-12-28 08:05:00.000000000 +0000 UTC", "yesterday 23:05 -09", "Mon Dec 28 03:05:00 2026 -0500",
+        "2026-12-28_03-05", "2026-12-28-03-05-00", "20261228_03-05", "2026-12-28T08-05-00Z", "2026-12-28_08-05 UTC",
     ],
 )  # fmt: skip
 def test_a_time_as_people_type_and_paste_it(text):
@@ -60,6 +61,7 @@ def test_a_time_that_a_command_prints():
         ("03.45", "ambiguous"),
         ("2026-12-28 03.45", "ambiguous"),
         ("2026-12-28T03:45.5", "ambiguous"),
+        ("2026-12-28T03-05", "03:05 for the time, or 03:00-05:00 for an offset"),
         ("0345", "03:45 for the time, or 345 for the revision"),
         ("30,000", "write the revision as 30000"),
         ("01/02/2026 03:05", "2026-01-02 or 2026-02-01"),

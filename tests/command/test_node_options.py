@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from replidict import Options
 from replidict.command.main import main
+from replidict.command.options import Seconds
 from replidict.http import server
 
 
@@ -36,6 +37,22 @@ def test_options_combine_with_flags(serve):
     """Sizes may have a unit, and names dashes. The command line wins over the environment."""
     found = serve("--heartbeat=0.05", "--option=max-dict-bytes=2MiB", REPLIDICT_MAX_DICT_BYTES="1GB")
     assert found == Options(heartbeat=0.05, max_dict_bytes=2 << 20)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("90", 90), ("1e3", 1000), ("500ms", 0.5), ("1h30m", 5400), ("1.5H", 5400), ("30d", 30 * 86400), ("2 mins", 120)],
+)
+def test_a_duration_may_have_units(serve, text, seconds):
+    """That goes for every kind of flag."""
+    found = serve("--archive-retain", text, f"--option=forget_after={text}")
+    assert found.archive_retain == found.forget_after == Seconds(0)(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["3M", "1 month", "1h30", "1,5h", "1:30", "-5m", "d", ""])
+def test_a_duration_is_never_guessed(serve, text):
+    """Three minutes instead of three months would delete the archive's history."""
+    assert f"{text!r} is not a duration" in serve(f"--archive-retain={text}")
 
 
 @pytest.mark.parametrize(

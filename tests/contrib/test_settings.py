@@ -1,13 +1,15 @@
 """The URL that all adapters accept, and the files with credentials. `test_tokens.py` connects each adapter by URL."""
 
 import traceback
+from dataclasses import asdict
+from urllib.parse import urlencode
 
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured as WrongBeat
 from django.core.exceptions import ImproperlyConfigured
 
-from replidict import ReplicatedDict, SecurityError
+from replidict import Options, ReplicatedDict, SecurityError
 from replidict.contrib import django
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
@@ -16,7 +18,7 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
-from replidict.contrib.settings import parse_url
+from replidict.contrib.settings import parse_url, with_files
 from replidict.token_keys import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
@@ -41,6 +43,15 @@ def test_a_url_is_converted():
     assert found == {"path": "/a b", **expected}
 
 
+def test_a_url_takes_every_option():
+    """Sizes and durations may have units. Patroni has its own way from a URL to the dict."""
+    wanted = Options(lease_reads=True, switch_interval=None, max_value_bytes=16 << 20, archive_retain=5400)
+    query = urlencode(asdict(wanted) | {"max_value_bytes": "16MiB", "archive_retain": "1h30m"})
+    url = f"replidict://?connect=127.0.0.1:1&{query}"
+    assert with_files(parse_url(url))["options"] == Section.parse({"data_dir": url}).arguments()["options"] == wanted
+    assert parse_url("replidict:///d?timeout=2m")["timeout"] == 120
+
+
 @pytest.mark.parametrize(
     ("url", "why"),
     [
@@ -50,6 +61,7 @@ def test_a_url_is_converted():
         ("replidict://connect=ADDRESS&token=HIDDEN", "give one of these"),
         ("replidict://?connect=&token=HIDDEN", "doesn't say where"),
         ("replidict://?connect=ADDRESS&pickle=0", "must be True or False"),
+        ("replidict://?connect=ADDRESS&heartbeat=soon", "heartbeat: 'soon' is not a duration"),
         ("replidict://?connect=ADDRESS&tokn=HIDDEN", "tokn"),
         ("replidict://?connect=ADDRESS&token_file=HIDDEN", "not the token itself"),
         ("replidict://?connect=ADDRESS&token=HIDDEN&token_file=file", "not both"),
