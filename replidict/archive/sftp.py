@@ -7,27 +7,35 @@ import weakref
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
+from replidict.archive.host_keys import TrustOnFirstUse, changed_key
+from replidict.options import parse_duration
+
 TIMEOUT = 60.0
 """How long the server may take to answer, in seconds, unless the URL has `timeout`."""
 
 
 class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """Unlike its base class, this reads `known_hosts`, times out, closes its connection, and keeps folders private."""
+    """Unlike its base class, this checks host keys, times out, closes its connection, and keeps folders private."""
 
     def _connect(self) -> None:
         options = {"timeout": TIMEOUT} | self.ssh_kwargs
+        options["timeout"] = parse_duration(str(options["timeout"]))
         options.pop("use_listings_cache", None)  # paramiko would refuse it
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
         try:
             self.client.load_system_host_keys()
-            self.client.set_missing_host_key_policy(getattr(self, "host_key_policy", paramiko.AutoAddPolicy))
+            policy = getattr(self, "host_key_policy", None)  # older releases of fsspec lack it
+            is_default = policy is None or isinstance(policy, paramiko.AutoAddPolicy)
+            self.client.set_missing_host_key_policy(TrustOnFirstUse() if is_default else policy)
             self.client.connect(self.host, **options)
             self.ftp = self.client.open_sftp()
             self.ftp.get_channel().settimeout(options["timeout"])
-        except BaseException:
+        except BaseException as error:
             self.close()
+            if isinstance(error, paramiko.BadHostKeyException):
+                raise changed_key(self.host, options["port"]) from error
             raise
 
     def is_connected(self) -> bool:

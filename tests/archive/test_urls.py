@@ -168,10 +168,9 @@ def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
         place.write("folder", b"2")
     with pytest.raises(OSError, match="Authentication"):
         place_at(url.replace("word", "")).names()
-    (tmp_path / ".ssh").mkdir()
     key = paramiko.ECDSAKey.generate()
     (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{urlsplit(url).port} {key.get_name()} {key.get_base64()}")
-    with pytest.raises(OSError, match="does not match"):
+    with pytest.raises(OSError, match="has changed"):
         place.names()
     wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
 
@@ -180,3 +179,30 @@ def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
     """paramiko ends its connections at exit, which is when the last upload is made."""
     run(f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1")
     assert Archive(sftp[0]).at() == {"k": 1}
+
+
+@pytest.mark.parametrize(("home", "remedy"), [(".", "ssh-keygen -R"), ("missing", "restart this process")])
+def test_a_changed_host_key_is_refused(tmp_path, monkeypatch, home, remedy):
+    """The first key is trusted. If it can't be saved, the process remembers it."""
+    monkeypatch.setenv("HOME", str(tmp_path / home))
+    monkeypatch.setattr("replidict.archive.host_keys._unsaved", {})
+    with sftp_server(tmp_path) as (url, _):
+        place_at(url).write("file", b"1")
+        assert place_at(url).read("file") == b"1"
+    with sftp_server(tmp_path, urlsplit(url).port) as (_, sessions):
+        with pytest.raises(OSError, match=f"host key .* has changed.*{remedy}"):
+            place_at(url).read("file")
+        assert not any(each.auth_handler and each.auth_handler.auth_username for each in sessions)
+
+
+def test_a_host_key_is_appended_to_known_hosts(sftp, tmp_path):
+    """What the file had is kept, even without a final newline. `reject` accepts only a host that is listed."""
+    url, _ = sftp
+    known_hosts = tmp_path / ".ssh" / "known_hosts"
+    known_hosts.parent.mkdir()
+    known_hosts.write_text("# a comment")
+    strict = place_at(f"{url}&host_key_policy=reject")
+    with pytest.raises(OSError, match="not found in known_hosts"):
+        strict.folders()
+    assert place_at(url).folders() == strict.folders() == []
+    assert known_hosts.read_text().startswith("# a comment\n[127.0.0.1]:")

@@ -142,8 +142,8 @@ class _Files(paramiko.SFTPServerInterface):
 
 
 @contextmanager
-def sftp_server(root: Path) -> Iterator[tuple[str, list[paramiko.Transport]]]:
-    """Serve a folder. Yields the URL of its subfolder `dict`, and the list of all connections so far."""
+def sftp_server(root: Path, port: int = 0) -> Iterator[tuple[str, list[paramiko.Transport]]]:
+    """Serve a folder, with a new host key. Yields the URL of its subfolder `dict`, and all connections so far."""
     sessions, key = [], paramiko.ECDSAKey.generate()
 
     def serve():
@@ -155,10 +155,10 @@ def sftp_server(root: Path) -> Iterator[tuple[str, list[paramiko.Transport]]]:
                 session.start_server(threading.Event(), _Login())
 
     is_stopping, thread = threading.Event(), threading.Thread(target=serve)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", port)) as listener:
         listener.settimeout(0.05)
         thread.start()
-        options = "look_for_keys=false&allow_agent=false&timeout=60"
+        options = "look_for_keys=false&allow_agent=false&timeout=1m"
         try:
             yield f"sftp://me:p%40ss%2Fword@127.0.0.1:{listener.getsockname()[1]}/dict?{options}", sessions
         finally:
