@@ -426,7 +426,7 @@ def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
 def test_a_ttl(d: Dict, client: TestClient) -> None:
     """PUT with `ttl=` makes a key expire, with or without a condition, and GET returns the remaining time. PUT without
     it makes the key permanent. An invalid ttl is refused."""
-    assert client.put("/kv/k?ttl=900", content="v").status_code == 204
+    assert client.put("/kv/k?ttl=15m", content="v").status_code == 204
     assert 800 < float(client.get("/kv/k").headers["Expires-In"]) <= 900.1
     etag = client.put("/kv/k", content="v").headers["ETag"]
     assert "Expires-In" not in client.get("/kv/k").headers
