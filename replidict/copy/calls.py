@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import msgspec
 
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.proposals import OVERLOADED, Write
+from replidict.copy.proposals import JOB_ENDINGS, OVERLOADED, Write
 from replidict.copy.reads import Read
 from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy
 from replidict.machine import commands as cmd
@@ -120,6 +122,12 @@ def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
 
 def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:
     """Give up on a write that was not answered within `seconds`, and return the error for its caller."""
+    if isinstance(submitted.operation, JOB_ENDINGS) and copy.proposals.is_overloaded:
+        copy.proposals.detach(submitted, inf)
+        return OutcomeUnknown(
+            f"the end of this job was not confirmed within {rounded(seconds)} s. It will be recorded after this "
+            f"process's earlier writes, if the dict stays open. It waits because {OVERLOADED}"
+        )
     if copy.proposals.give_up(submitted):
         if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:
             return NotCommitted(copy.feature_level.why_not(submitted.level))

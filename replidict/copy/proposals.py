@@ -24,6 +24,8 @@ Rules:
    was resent and has opened a second one, it closes that one at once.
 10. Under overload, batches are kept small enough to be confirmed quickly, and a queued write that has too little time
     left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch.
+    A write that ends a job is never refused, because the job would run again and add to the load. Like the release of
+    a lock, it keeps its place, so that it doesn't overtake what the job has written.
 """
 
 from __future__ import annotations
@@ -94,6 +96,9 @@ OVERLOADED = (
 
 SHED = f"this write was not sent, so it is not applied and never will be, because {OVERLOADED}"
 
+JOB_ENDINGS = (cmd.FinishJob, cmd.GiveBackJob)
+"""The operations that only end an attempt at a job (rule 10)."""
+
 _CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
 """Frequent operations whose callers check all arguments themselves."""
 
@@ -160,6 +165,12 @@ def refusal_in(result: str) -> ReplidictError:
     if issubclass(kind, NotCommitted | TooLarge):
         return kind(f"{why}: this write changed nothing")
     return ReplidictError(f"this write could not be performed, and changed nothing: {result}")
+
+
+def _ends_job(operation: cmd.Operation) -> bool:
+    """Whether an operation ends an attempt at a job, alone or in a transaction."""
+    inner = operation.operation if isinstance(operation, cmd.Fenced) else operation
+    return any(isinstance(each, JOB_ENDINGS) for each in (inner.writes if isinstance(inner, cmd.Transact) else [inner]))
 
 
 def _too_large(size: int) -> str:
@@ -391,9 +402,13 @@ class Proposals:
             last = self._queue[-1]
         except IndexError:
             last = write
-        if is_late := self._congestion.drops(write.since, write.timeout, last.since + last.timeout, now):
-            self._refuse([write], NotCommitted(SHED))
-        return is_late
+        if not self._congestion.drops(write.since, write.timeout, last.since + last.timeout, now):
+            return False
+        if _ends_job(write.operation):
+            write.timeout = inf
+            return False
+        self._refuse([write], NotCommitted(SHED))
+        return True
 
     def _expire_detached(self) -> None:
         """Give up on detached writes whose deadline has passed."""

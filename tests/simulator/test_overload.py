@@ -96,6 +96,23 @@ def test_a_lock_is_kept_although_its_request_has_waited_longer_than_its_ttl():
         assert request.state is HELD
 
 
+FINISH = cmd.FinishJob(encode_key("job"), 1)
+
+
+def test_the_end_of_a_job_is_not_shed():
+    """Its timeout is shorter than that of the writes ahead of it. It stays queued even if its caller gives up."""
+    endings = [FINISH, cmd.GiveBackJob(1, 0), cmd.EndAttempt(1, 0, "why", True, True), cmd.Transact([], [FINISH])]
+    with limited() as (cluster, _, leader):
+        flood(cluster, [leader.node], 3, 4, [])
+        writes = [Write(operation, 64, lambda: None, None, 1.0) for operation in endings]
+        for write in writes:
+            leader.node.proposals.submit(write)
+        flood(cluster, [leader.node], 3, 1, [])
+        assert not writes[0].sent and isinstance(given_up(leader.node, writes[0], 1.0), OutcomeUnknown)
+        flood(cluster, [leader.node], 3, 5, [])
+        assert all(write.answered and write.error is None for write in writes)
+
+
 def test_a_stall_is_no_overload():
     """Writes that have queued up while the followers were paused are all sent, although little time is left."""
     with new_cluster(1, 3, Options(election_timeout=5)) as cluster:
