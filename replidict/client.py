@@ -29,9 +29,11 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import encode
 from replidict.runtime.cancellation import interruptible
+from replidict.runtime.operating_system import sync
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
-from replidict.storage.directory import RESERVE, private, spare_reserve, sync
+from replidict.storage.atomic_files import private
+from replidict.storage.disk_space import RESERVE, spare_reserve
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.sockets import Target, connected, look_up, numeric, reason

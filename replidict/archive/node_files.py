@@ -24,7 +24,8 @@ from replidict.archive.places import Folder
 from replidict.archive.urls import without_credentials
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
-from replidict.storage.directory import FAILURES, private
+from replidict.storage.atomic_files import private
+from replidict.storage.damage import FAILURES
 
 logger = Logger(__name__)
 

@@ -11,7 +11,8 @@ from typing import Protocol
 
 from typing_extensions import override
 
-from replidict.storage.directory import private, remove, sync, sync_name
+from replidict.runtime.operating_system import sync
+from replidict.storage.atomic_files import private, remove, sync_name
 
 UNFINISHED = ".part"
 """How the name of a file ends while it is being written."""

@@ -34,8 +34,9 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
+from replidict.storage.damage import FAILURES
 from replidict.storage.database import check_format
-from replidict.storage.directory import FAILURES, check_sqlite
+from replidict.storage.directory import check_sqlite
 from replidict.storage.log import log_rows
 from replidict.storage.offline import readable
 from replidict.storage.state_table import load_state

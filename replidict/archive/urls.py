@@ -32,7 +32,8 @@ from replidict.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.errors import StorageError
 from replidict.runtime.paths import expand_home
 from replidict.runtime.threads import clock
-from replidict.storage.directory import absolute, describe_error
+from replidict.storage.damage import describe_error
+from replidict.storage.directory import absolute
 
 S3 = ("s3", "s3a")
 OBJECT_STORES = {

@@ -48,7 +48,7 @@ from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.runtime.paths import expand_home
 from replidict.security import member_of
 from replidict.storage import schema
-from replidict.storage.directory import new_file
+from replidict.storage.atomic_files import new_file
 from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
 from replidict.storage.snapshot import Snapshot, check, node_files_in
 

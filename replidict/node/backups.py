@@ -34,10 +34,13 @@ from replidict.copy.waiting import Waiter, run
 from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import sync
 from replidict.runtime.threads import HelperThread, clock
 from replidict.storage import schema, snapshot
+from replidict.storage.atomic_files import remove, sync_name
 from replidict.storage.backup import Backup, make_backup, not_made
-from replidict.storage.directory import FAILURES, is_damage, remove, sync, sync_name, used_bytes
+from replidict.storage.damage import FAILURES, is_damage
+from replidict.storage.disk_space import used_bytes
 from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import LookUp, Snapshot
 from replidict.storage.store import Store

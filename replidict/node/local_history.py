@@ -35,7 +35,8 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import OWN_THREADS, Workers
-from replidict.storage.directory import describe_error, remove
+from replidict.storage.atomic_files import remove
+from replidict.storage.damage import describe_error
 from replidict.storage.log import ROWS_AT_ONCE
 
 logger = Logger(__name__)

@@ -16,7 +16,8 @@ from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.peer_messages import Entry
-from replidict.storage.directory import FILE_NAME, remove
+from replidict.storage.atomic_files import remove
+from replidict.storage.directory import FILE_NAME
 from replidict.storage.snapshot import Snapshot
 
 UPLOADING = "uploading-"

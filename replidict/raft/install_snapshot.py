@@ -40,7 +40,9 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import no_progress
 from replidict.runtime.threads import Background, Call
 from replidict.storage import log, snapshot
-from replidict.storage.directory import is_damage, private, remove, spare_reserve
+from replidict.storage.atomic_files import private, remove
+from replidict.storage.damage import is_damage
+from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
 
 logger = Logger(__name__)

@@ -62,8 +62,8 @@ from replidict.server.job_details import details_of, importing
 from replidict.server.request_access import check_request
 from replidict.server.supersede_notifier import take_notice
 from replidict.status import Status, without_digest
+from replidict.storage.atomic_files import remove
 from replidict.storage.backup import not_made
-from replidict.storage.directory import remove
 from replidict.transport.admission import CLIENTS_MAX, Clients, TokenInUse
 from replidict.version import Release
 

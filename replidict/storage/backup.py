@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from replidict.errors import ReplidictError
-from replidict.storage.directory import new_file
+from replidict.storage.atomic_files import new_file
 from replidict.storage.snapshot import Snapshot
 
 

@@ -5,7 +5,7 @@ A program that writes at the very moment of a release can still take the space. 
 
 Rules:
 
-1. The file has no content. Its space counts as free for the node (see `directory.reserve_of`).
+1. The file has no content. Its space counts as free for the node (see `disk_space.reserve_of`).
 2. It is only as large as the node may need. Deleting never changes more pages than the database has, so a small dict
    has a small ballast. The space is allocated, not written, where the system can do that.
 3. On a full disk, the node releases the ballast just before a write, and takes back what is left right afterwards. A

@@ -15,7 +15,8 @@ from typing import Literal
 
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import allocate, sync
-from replidict.storage import ballast, directory, schema
+from replidict.storage import atomic_files, ballast, disk_space, schema
+from replidict.storage.damage import DAMAGE_ADVICE, DISK_ADVICE, FAILURES, is_damage
 
 # -- wal check --------------------------------------------------------------------------------------------------------
 #
@@ -184,7 +185,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
     """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
     check_outside(file, synced=durability == "fsync" and not is_unsynced(file.parent))
     with _refusing(file), ExitStack() as unless_whole:
-        free, reserve = directory.reserve_of(file.parent)
+        free, reserve = disk_space.reserve_of(file.parent)
         if free - ballast.size(file.parent) < reserve:
             ballast.release(file.parent)  # even reading needs room for SQLite's index; `Store` takes back the rest
         if Path(f"{file}-wal").exists():
@@ -223,7 +224,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
         if emptied:
             presize(file, page_bytes, durability == "fsync")
         if durability == "fsync" and emptied:
-            directory.remove(file.parent / UNSYNCED)
+            atomic_files.remove(file.parent / UNSYNCED)
         else:
             (file.parent / UNSYNCED).touch(mode=0o600)
         sync(file.parent)  # so that the new write-ahead log is still in the directory after a power cut
@@ -254,12 +255,12 @@ def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
     if db.execute("PRAGMA auto_vacuum").fetchone()[0]:
         return False
     copy = file.with_name(f"{file.name}.new")
-    directory.remove(copy)  # left behind by a process that was killed
-    free, reserve = directory.reserve_of(file.parent)
-    if free < directory.used_bytes(db) + reserve:
+    atomic_files.remove(copy)  # left behind by a process that was killed
+    free, reserve = disk_space.reserve_of(file.parent)
+    if free < disk_space.used_bytes(db) + reserve:
         return False
     try:
-        directory.make_private(copy)
+        atomic_files.make_private(copy)
         db.execute("PRAGMA auto_vacuum = INCREMENTAL")
         try:
             db.execute("VACUUM INTO ?", (str(copy),))
@@ -270,7 +271,7 @@ def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
         copy.replace(file)
         sync(file.parent)
     finally:
-        directory.remove(copy)
+        atomic_files.remove(copy)
     return True
 
 
@@ -328,11 +329,11 @@ def check_inside(db: sqlite3.Connection, file: Path) -> None:
 def _refusing(file: Path) -> Iterator[None]:
     try:
         yield
-    except directory.FAILURES as error:
-        if directory.is_damage(error):
+    except FAILURES as error:
+        if is_damage(error):
             raise _refusal(file, f"can't be opened: {error}") from error
-        raise StorageError(f"{file}: can't be opened: {error}. {directory.DISK_ADVICE}") from error
+        raise StorageError(f"{file}: can't be opened: {error}. {DISK_ADVICE}") from error
 
 
 def _refusal(file: Path, what: str) -> StorageError:
-    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {directory.DAMAGE_ADVICE}")
+    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {DAMAGE_ADVICE}")

@@ -22,7 +22,8 @@ from replidict.machine.state_machine import StateMachine
 from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.operating_system import lock
-from replidict.storage import directory, schema
+from replidict.storage import atomic_files, directory, schema
+from replidict.storage.damage import FAILURES
 from replidict.storage.database import check_format, check_inside, check_outside, connect, is_unsynced
 from replidict.storage.directory import FILE_NAME, Directory, read_note
 from replidict.storage.high_water_mark import HighWaterMark
@@ -210,7 +211,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             damage = damage or (None if refused_copy else why or None)
             identity = metadata["identity"]
             addresses = _addresses(db) | {identity.node_id: identity.address}
-    except (KeyError, *directory.FAILURES) as error:
+    except (KeyError, *FAILURES) as error:
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
         path, identity, metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
@@ -233,7 +234,7 @@ def readable(file: Path, ends: ExitStack, *, is_locked: bool = False) -> str:
     if not _wal(file).exists():
         return f"{uri}?immutable=1"
     if is_locked and not os.path.lexists(shm):
-        ends.callback(directory.remove, shm)
+        ends.callback(atomic_files.remove, shm)
     try:
         with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as db:
             db.execute("PRAGMA schema_version").fetchone()
@@ -271,7 +272,7 @@ def _addresses(db: sqlite3.Connection) -> dict[str, str]:
         return dict(
             schema.read_metadata(db.execute("SELECT name, data FROM fact WHERE name = 'pins'"))["pins"].addresses
         )
-    except (KeyError, *directory.FAILURES):
+    except (KeyError, *FAILURES):
         return {}
 
 
@@ -466,7 +467,7 @@ class Survivors:
         with ExitStack() as undo:
             for node in self.others:
                 if node.superseded is None:
-                    undo.callback(directory.remove, node.path / directory.SUPERSEDED)
+                    undo.callback(atomic_files.remove, node.path / directory.SUPERSEDED)
                 try:
                     directory.supersede(node.path, old.cluster_id, new.cluster_id, new.address, today)
                 except StorageError as error:

@@ -46,7 +46,9 @@ from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
-from replidict.storage.directory import DAMAGE_ADVICE, Forecast, leave_note
+from replidict.storage.damage import DAMAGE_ADVICE
+from replidict.storage.directory import leave_note
+from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
 from replidict.storage.state_table import key_rows, read_system_rows, session_rows
 from replidict.storage.store import Store

@@ -23,8 +23,10 @@ from replidict.machine.outcomes import Item
 from replidict.machine.queues import Series
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
-from replidict.storage import directory, schema
-from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
+from replidict.storage import atomic_files, disk_space, schema
+from replidict.storage.atomic_files import remove
+from replidict.storage.damage import DAMAGE_ADVICE, FAILURES, is_damage
+from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
 from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
@@ -91,13 +93,13 @@ def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
     In both cases, `target` is removed.
     """
     try:
-        look_up = partial(directory.spare_reserve, target.parent)
+        look_up = partial(disk_space.spare_reserve, target.parent)
         look_up()
         copy(source_uri, target, look_up=look_up)
         return check(target) if checked else describe(target)
-    except (StorageError, *directory.FAILURES) as error:
+    except (StorageError, *FAILURES) as error:
         remove(target)
-        if isinstance(error, StorageError) or directory.is_damage(error):
+        if isinstance(error, StorageError) or is_damage(error):
             check_source(source_uri, source_uri)
         raise ReplidictError(f"{target}: could not take a snapshot: {error}") from error
 
@@ -109,10 +111,10 @@ def check_source(uri: str, name: str) -> None:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             db.execute("BEGIN")
             check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
-    except (Damage, *directory.FAILURES) as error:
-        if isinstance(error, Damage) or directory.is_damage(error):
+    except (Damage, *FAILURES) as error:
+        if isinstance(error, Damage) or is_damage(error):
             raise StorageError(
-                f"{name}: damaged: {error}. This node has stopped, and will not use the file: {directory.DAMAGE_ADVICE}"
+                f"{name}: damaged: {error}. This node has stopped, and will not use the file: {DAMAGE_ADVICE}"
             ) from error
 
 
@@ -120,9 +122,9 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
     """Copy the state from a node's file to the new file `target`, which is neither synced nor checked. If `target`
     exists, it is replaced.
 
-    Can be called from any thread. If it fails, it raises one of `directory.FAILURES`.
+    Can be called from any thread. If it fails, it raises one of `FAILURES`.
     """
-    with directory.new_database(target) as db:
+    with atomic_files.new_database(target) as db:
         db.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read
@@ -136,7 +138,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
         definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {laid_out} ORDER BY name"
         for (sql,) in db.execute(definitions).fetchall():
             db.execute(sql)
-        average = directory.used_bytes(db, "source") // (
+        average = disk_space.used_bytes(db, "source") // (
             1 + db.execute("SELECT count(*) FROM source.state").fetchone()[0]
         )
         with _looking_up(db, look_up, STEPS_A_ROW * max(1, min(1000, COPY_BYTES // average))):
@@ -208,7 +210,7 @@ def _read(
             sha256, size = hashlib.file_digest(file, "sha256").digest(), file.tell()
     except Damage as error:
         raise StorageError(f"{path}: damaged: {error}") from error
-    except directory.FAILURES as error:
+    except FAILURES as error:
         raise StorageError(f"{path}: not a usable snapshot: {error}") from error
     origin = metadata.get("origin")
     found = Snapshot(path, applied.index, applied.term, size, sha256, applied.revision, applied.rows, number, origin)

@@ -10,7 +10,7 @@ Rules:
    never retried, because after a failed sync, the operating system may treat pages as written although they are not.
 4. If any other exception, such as `KeyboardInterrupt`, interrupts a write, this also counts as a failed write, because
    SQLite may or may not have rolled back the transaction.
-5. Values must not fill the disk completely (see `directory.RESERVE`). So call `has_room` before proposing a write.
+5. Values must not fill the disk completely (see `disk_space.RESERVE`). So call `has_room` before proposing a write.
 6. If the files are no longer at their path, `commit` raises `FilesLostError`. The owner must then call `rescue`.
 """
 
@@ -33,7 +33,8 @@ from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
-from replidict.storage import ballast, directory, large_values, log, schema, state_table
+from replidict.storage import atomic_files, ballast, disk_space, large_values, log, schema, state_table
+from replidict.storage.damage import DAMAGE_ADVICE, DISK_ADVICE, FAILURES, MEMORY_ADVICE, describe_error, is_damage
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.lost_files import OpenFiles
@@ -300,7 +301,7 @@ class Store:
                 db.execute("COMMIT")
             self.commits += 1
             # The entries are written twice: to the log, and later to the state table.
-            self._unmeasured -= directory.COMMIT_BYTES + 2 * self.log.appended_bytes
+            self._unmeasured -= disk_space.COMMIT_BYTES + 2 * self.log.appended_bytes
             self.log.written(self.applied.index)
             self.term_pending = False
             if self._mark is not None:
@@ -325,7 +326,7 @@ class Store:
         """
         # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
-            self._unmeasured -= directory.COMMIT_BYTES
+            self._unmeasured -= disk_space.COMMIT_BYTES
             with self._write():
                 with self._transaction():
                     self._move_on(self.table.write_small_step())
@@ -443,7 +444,7 @@ class Store:
         were lost. Raises `sqlite3.Error` or `OSError`."""
         if self._failed is not None:  # the database lacks the latest changes
             raise OSError(str(self._failed))
-        with directory.new_database(target) as copy:
+        with atomic_files.new_database(target) as copy:
             self._db.backup(copy)
         return f"{target.absolute().as_uri()}?immutable=1"
 
@@ -464,8 +465,8 @@ class Store:
         """Whether a transaction that changes this many pages leaves the reserve free, as far as is known."""
         if self._file is not None:
             with suppress(OSError):  # see `measure`
-                free, reserve = directory.reserve_of(self._file.parent)
-                pages, _, page_bytes = directory.count_pages(self._db)
+                free, reserve = disk_space.reserve_of(self._file.parent)
+                pages, _, page_bytes = disk_space.count_pages(self._db)
                 if min(changed_pages, pages) * page_bytes > free - reserve:
                     self._release_ballast()  # the disk may have filled up since it was measured
                     return False
@@ -479,19 +480,19 @@ class Store:
             # `OSError` is raised if the directory was removed or renamed, which `check_files` reports.
             with self.errors("read"), suppress(OSError):
                 log_reusable = self._log_copied and self._tidy_since == self.commits
-                free, self._reserve = directory.room(self._db, self._file, log_reusable)
-                # Changes that are not in the state table yet must still be written twice (see `directory.room`).
+                free, self._reserve = disk_space.room(self._db, self._file, log_reusable)
+                # Changes that are not in the state table yet must still be written twice (see `disk_space.room`).
                 room = free - 2 * self.table.bytes_behind
                 if self.give_way(2 * (needed - room)):  # a value is written twice
-                    room = directory.room(self._db, self._file, log_reusable)[0] - 2 * self.table.bytes_behind
+                    room = disk_space.room(self._db, self._file, log_reusable)[0] - 2 * self.table.bytes_behind
                 self._adjust_ballast(self._file)
         self.room, left = room, inf if room is None else room
-        self._unmeasured = min(left, directory.MEASURE_EVERY)
+        self._unmeasured = min(left, disk_space.MEASURE_EVERY)
         return left
 
     def _adjust_ballast(self, file: Path) -> None:
         """Resize the ballast, and find out whether writes need it. Raises `OSError`."""
-        free, reserve = directory.reserve_of(file.parent)
+        free, reserve = disk_space.reserve_of(file.parent)
         size = self._db.execute("PRAGMA page_count").fetchone()[0] * self._page_bytes
         # Values that were accepted may not be in the state table yet, or only in the write-ahead log.
         promised = 2 * self.table.bytes_behind + max(size - file.stat().st_size, 0)
@@ -535,7 +536,7 @@ class Store:
     def pages(self) -> tuple[int, int]:
         """Return how many pages the database has, and how many are free. Raises `StorageError`."""
         with self.errors("read"):
-            return directory.count_pages(self._db)[:2]
+            return disk_space.count_pages(self._db)[:2]
 
     def used_bytes(self) -> int:
         """Return how many bytes of the database are in use. Raises `StorageError`."""
@@ -641,11 +642,11 @@ class Store:
     def _failure(self, verb: str, error: BaseException) -> StorageError:
         if isinstance(error, schema.Damage):
             return self.broken(str(error))
-        if isinstance(error, directory.FAILURES) and directory.is_damage(error):
+        if isinstance(error, FAILURES) and is_damage(error):
             return self.broken(f"could not {verb}: {error}")
-        cure = directory.MEMORY_ADVICE if isinstance(error, MemoryError) else directory.DISK_ADVICE
+        cure = MEMORY_ADVICE if isinstance(error, MemoryError) else DISK_ADVICE
         return StorageError(
-            f"{self.name}: could not {verb}: {directory.describe_error(error)}. This node has stopped and acknowledges "
+            f"{self.name}: could not {verb}: {describe_error(error)}. This node has stopped and acknowledges "
             f"nothing more. {cure}"
         )
 
@@ -653,7 +654,7 @@ class Store:
         """Mark the store as permanently failed because its contents are damaged, and return the error. `what` describes
         the damage."""
         self._failed = StorageError(
-            f"{self.name}: {what}. The file is damaged, and this node will not use it: {directory.DAMAGE_ADVICE}"
+            f"{self.name}: {what}. The file is damaged, and this node will not use it: {DAMAGE_ADVICE}"
         )
         return self._failed
 

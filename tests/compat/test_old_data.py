@@ -20,7 +20,7 @@ from replidict.protocol import copy_messages as msg
 from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import clock
 from replidict.server import node_runner
-from replidict.storage import database, directory, schema
+from replidict.storage import database, disk_space, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.transport import unix
@@ -225,6 +225,6 @@ def test_a_copy_that_was_interrupted_is_removed(tmp_path: Path, monkeypatch: pyt
     path = unpacked("0.1.0", "killed", tmp_path)
     copy = path / f"{FILE_NAME}.new"
     copy.write_bytes(bytes(100))
-    monkeypatch.setattr(directory, "reserve_of", lambda folder: (0, 0))
+    monkeypatch.setattr(disk_space, "reserve_of", lambda folder: (0, 0))
     database.connect(path / FILE_NAME, "fsync").close()
     assert not copy.exists()

@@ -26,7 +26,7 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
 from replidict.runtime.threads import Workers
-from replidict.storage import directory, log, snapshot, state_table
+from replidict.storage import disk_space, log, snapshot, state_table
 from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
@@ -412,10 +412,10 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
     """Snapshots leave the free space on the disk that a node needs to go on. Until there is more, a leader creates no
     snapshot, and a follower accepts none."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
-    free = directory.RESERVE - 1
+    free = disk_space.RESERVE - 1
     with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as one:
         with monkeypatch.context() as patched:
-            patched.setattr(directory, "reserve_of", lambda folder: (free, directory.RESERVE))
+            patched.setattr(disk_space, "reserve_of", lambda folder: (free, disk_space.RESERVE))
             with pytest.raises(ReplidictError, match="the node needs 8 MiB to go on"):
                 snapshot.create(leader.store.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()

@@ -28,7 +28,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink
 from replidict.server.feeds import copy_feed
-from replidict.storage import ballast, directory
+from replidict.storage import ballast, disk_space
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
@@ -111,7 +111,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
         return free, 4 * 2**20
 
     least: list[int] = []
-    monkeypatch.setattr(directory, "reserve_of", small_disk)
+    monkeypatch.setattr(disk_space, "reserve_of", small_disk)
     with served(path) as host:
         yield host
     assert min(least) > 0

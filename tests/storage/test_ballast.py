@@ -9,7 +9,7 @@ import pytest
 
 from replidict import DiskFull, Options, ReplicatedDict
 from replidict.storage import ballast, state_table
-from replidict.storage.directory import RESERVE
+from replidict.storage.disk_space import RESERVE
 from replidict.storage.state_table import PIECE_ROWS, Edits
 from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of

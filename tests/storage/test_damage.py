@@ -19,7 +19,7 @@ from replidict import DiskFull, NotCommitted, ReplicatedDict
 from replidict.copy import proposals
 from replidict.errors import StorageError
 from replidict.raft.replication import Forwarding
-from replidict.storage import directory, schema, snapshot
+from replidict.storage import disk_space, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from tests.support import storage
 from tests.support.clusters import node_of
@@ -260,10 +260,10 @@ def test_a_disk_that_fills_up_is_reported_in_time() -> None:
     """A week before the disk is full, judging by the last day, daily warnings begin. There is another one when it is
     full, and none for a disk that has always been nearly full or that filled up for only an hour."""
     hours = range(24 * 30)
-    forecast = directory.Forecast()
+    forecast = disk_space.Forecast()
     warned = [hour for hour in hours if forecast.warning(hour * 3600.0, (24 * 20 - hour) << 20)]
     assert warned[0] == 24 * 13 + 1 and {later - before for before, later in pairwise(warned)} == {24}
-    steady, burst = directory.Forecast(), directory.Forecast()
+    steady, burst = disk_space.Forecast(), disk_space.Forecast()
     assert not any(steady.warning(hour * 3600.0, 1 << 20) for hour in hours)
     assert not any(burst.warning(hour * 3600.0, (100 - 10 * min(hour, 1)) << 20) for hour in hours)
-    assert "is full" in str(directory.Forecast().warning(0.0, -1))
+    assert "is full" in str(disk_space.Forecast().warning(0.0, -1))

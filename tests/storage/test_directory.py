@@ -19,7 +19,7 @@ from replidict import TLS, Options, ReplicatedDict, StorageError
 from replidict.command.options import _read_secret
 from replidict.raft import install_snapshot
 from replidict.security import security_for
-from replidict.storage import directory
+from replidict.storage import disk_space
 from replidict.storage.offline import inspect
 from tests.support.clusters import Dict, free_addresses, wait_until
 
@@ -197,5 +197,5 @@ def test_a_value_needs_room_in_the_log_and_in_the_database(tmp_path: Path, monke
             (0, False, 0), (0, True, 1_000_000), (-600_000, True, 400_000), (-600_000, False, -600_000),
             (1_000_000, False, 1_000_000), (10_000_000, False, (unused + 10_000_000) // 2),
         ):  # fmt: skip
-            monkeypatch.setattr(directory, "reserve_of", lambda path, new=new: (500 + new, 500))
-            assert directory.room(db, file, log_reusable) == (expected, 500)
+            monkeypatch.setattr(disk_space, "reserve_of", lambda path, new=new: (500 + new, 500))
+            assert disk_space.room(db, file, log_reusable) == (expected, 500)

@@ -16,7 +16,7 @@ from replidict import Options, ReplicatedDict, StorageError
 from replidict.command.main import main
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.storage import directory, schema, scrubber
+from replidict.storage import disk_space, schema, scrubber
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
 from replidict.storage.state_table import DELETE_AT_ONCE
 from tests.support.clusters import no_descriptor_left, wait_until
@@ -297,7 +297,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
         node.store._file = node.file  # turns on the checks of free space
         node.perform(cmd.Clear())
         node.store.tidy(retain_bytes=0)
-        monkeypatch.setattr(directory, "reserve_of", lambda _: (directory.RESERVE - 100_000, directory.RESERVE))
+        monkeypatch.setattr(disk_space, "reserve_of", lambda _: (disk_space.RESERVE - 100_000, disk_space.RESERVE))
         now = 0.0
         shrinker = Shrinker(node.store, lambda: now)
         node.put("small", 1)

@@ -1,0 +1,112 @@
+"""Creates files that only their owner can read, and that appear under their final name only when they are complete."""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from replidict.errors import StorageError
+from replidict.runtime.operating_system import BINARY, sync
+from replidict.runtime.paths import expand_home
+
+
+@contextmanager
+def new_file(path: str | os.PathLike[str]) -> Iterator[tuple[Path, Path]]:
+    """A context manager for creating a file. It yields a temporary path and the final path. The block must write and
+    sync the file at the temporary path; the file is then moved to the final path.
+
+    Raises `FileExistsError` if there is a file at the final path before or after the block, `ValueError` if `path`
+    can't be the path of a file, or another `OSError` if the file can't be moved there.
+    """
+    target = _target(path)
+    if os.path.lexists(target):
+        raise _exists(target)
+    temporary = target.with_name(f".{target.name[:200]}.{secrets.token_hex(4)}.part")
+    try:
+        yield temporary, target
+        _publish(temporary, target)
+    finally:
+        remove(temporary)
+
+
+def _target(path: str | os.PathLike[str]) -> Path:
+    try:
+        target = expand_home(path)
+    except TypeError:
+        target = Path()
+    if not target.name:
+        raise ValueError(
+            f"path={os.fspath(path) if isinstance(path, Path) else path!r}: must be the path of a file to be made"
+        )
+    return target.absolute()
+
+
+def _exists(target: Path) -> FileExistsError:
+    return FileExistsError(errno.EEXIST, "a backup never replaces a file: give another path, or remove it", str(target))
+
+
+def _publish(temporary: Path, target: Path) -> None:
+    try:
+        os.link(temporary, target)  # unlike a rename, a link never replaces another file
+    except FileExistsError:
+        raise _exists(target) from None
+    except OSError:  # the file system has no hard links
+        if os.path.lexists(target):
+            raise _exists(target) from None
+        temporary.rename(target)
+    sync_name(target)
+
+
+def remove(path: Path) -> None:
+    """Remove a file if it exists. Errors are ignored."""
+    with suppress(OSError):
+        path.unlink()
+
+
+def sync_name(path: Path) -> None:
+    """Sync the parent of a new file or directory, so that the new name is on disk. Does nothing without read permission
+    on the parent. Raises `OSError`."""
+    with suppress(PermissionError):
+        sync(path.parent)
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Write a file atomically, so that a crash can't leave it half written. Raises `StorageError`."""
+    made = path.with_suffix(".new")
+    try:
+        make_private(made)
+        made.write_text(text, encoding="utf-8")
+        sync(made)
+        made.replace(path)
+        sync(path.parent)
+    except OSError as error:
+        raise StorageError(f"{path}: could not be written: {error}") from error
+    finally:
+        remove(made)
+
+
+def private(path: str, flags: int) -> int:
+    """An `opener` for `open`. The files that it creates can be read and written only by their owner."""
+    return os.open(path, flags | BINARY, 0o600)
+
+
+def make_private(path: Path) -> None:
+    """Create an empty file that only its owner can read or write. An existing file is replaced."""
+    path.unlink(missing_ok=True)
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+
+
+@contextmanager
+def new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Create an empty database with `make_private`, and connect to it. SQLite writes no journal and syncs nothing, so
+    nobody may read the file before it is complete."""
+    make_private(path)
+    # Without `uri=True`, some builds of SQLite can't attach another file by its URI.
+    with closing(sqlite3.connect(path.absolute().as_uri(), uri=True, isolation_level=None)) as db:
+        db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        yield db

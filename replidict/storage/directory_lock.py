@@ -1,0 +1,132 @@
+"""The lock on a node's directory, which one process at a time can hold. The system releases it when that process ends.
+
+Rules:
+
+1. Both the directory and the file `lock` in it are locked. People sometimes remove the file because they think it is
+   stale, but then the directory itself is still locked. The file lock is still needed, because releases before 0.2.0
+   don't check the directory lock.
+2. If the lock file is removed, another process can create and lock a new one. So a node checks that the file it has
+   locked is still at its path, both after locking it and regularly afterwards.
+3. A process can hand the lock over to another one by sending it the file descriptors, because `flock` locks belong to
+   open files and not to processes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from replidict.errors import StorageError
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
+
+logger = Logger(__name__)
+
+NAME = "lock"
+LOCK_ADVICE = f"Never remove `{NAME}`: it is not stale, the system releases it when a process ends"
+
+
+class _Locked:
+    """An open file or directory that is locked."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+
+    def close(self) -> None:
+        descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+class DirectoryLock:
+    """The lock on a node's directory, held until `release` is called."""
+
+    def __init__(self, directory: Path, handed_over: Sequence[int] = ()) -> None:
+        """Take the lock. In a handover, `handed_over` contains the `descriptors` received from the previous holder.
+        Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
+        self._file = directory / NAME
+        self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
+        self._taken_over = self._logged = False
+        if handed_over:
+            return
+        try:
+            if not OPEN_FILES_STAY:  # on Windows, an open file can't be removed, so locking the file is enough
+                self._hold(directory, os.O_RDONLY | DIRECTORY, only_if_possible=True)
+            while not self._is_in_place():
+                while len(self._held) > 1:
+                    self._held.pop().close()
+                self._hold(self._file, os.O_RDWR | os.O_CREAT)
+        except BaseException:
+            self.release()
+            raise
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The file descriptors that hold the lock."""
+        return [each.descriptor for each in self._held]
+
+    def _hold(self, path: Path, flags: int, *, only_if_possible: bool = False) -> None:
+        file = open_closed_in_child(lambda: _Locked(os.open(path, flags | BINARY, 0o600)))
+        try:
+            lock(file.descriptor)
+        except OSError as error:
+            if not only_if_possible or isinstance(error, BlockingIOError):
+                file.close()
+                raise
+            # Some network file systems can't lock directories. Then only the file `lock` is locked.
+        self._held.append(file)
+
+    def _is_in_place(self) -> bool:
+        if OPEN_FILES_STAY:
+            return bool(self._held)
+        try:
+            return os.path.samestat(os.fstat(self._held[-1].descriptor), self._file.stat())
+        except FileNotFoundError:
+            return False
+
+    def check(self) -> None:
+        """Check that the locked file is still at its path. If it was removed, create and lock a new one.
+
+        If another process has already locked a new file, this is tolerated once. The next call raises `StorageError` if
+        that process still holds the lock.
+        """
+        if not self._held or self._is_in_place():
+            return
+        try:
+            self._hold(self._file, os.O_RDWR | os.O_CREAT)
+        except BlockingIOError as error:
+            if not self._taken_over:  # perhaps it is `replidict inspect`, which soon releases the lock
+                self._taken_over = True
+                return
+            raise StorageError(
+                f"{self._file} was removed while this node ran, and another process created and locked another: two "
+                f"processes use one directory. This one has stopped. {LOCK_ADVICE}. Start one of the two again, alone"
+            ) from error
+        except OSError as error:
+            # Log this only once, because `check` is called every second. `OpenFiles` reports a missing directory.
+            if not self._logged and not isinstance(error, FileNotFoundError):
+                self._logged = True
+                logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
+            return
+        self._logged = self._taken_over = False
+        self._held.pop(1).close()
+        logger.warning(
+            "%s was removed while this node ran; it was recreated and locked again. %s", self._file, LOCK_ADVICE
+        )
+
+    def handed_over(self) -> None:
+        """Close the files without unlocking them, because another process now has their descriptors."""
+        while self._held:
+            self._held.pop().close()
+
+    def release(self) -> None:
+        """Release the lock. Idempotent. Don't call this in a forked child: it would release its parent's lock."""
+        while self._held:
+            file = self._held.pop()
+            with suppress(OSError, ValueError):  # `ValueError` if the descriptor is closed
+                unlock(file.descriptor)  # closing is not enough: gevent delays it for directories
+            file.close()
