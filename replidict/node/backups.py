@@ -237,7 +237,7 @@ class Backups:
         store = self._node.store
         try:
             with self._reading():
-                snapshot.check_source(store.uri, store.name)
+                snapshot.check_source(store.uri)
         except StorageError as error:
             self._check_open()
             self._node.call(partial(raise_copy, error))

@@ -80,7 +80,7 @@ class LocalHistory:
         except OSError as error:
             self._complain(describe_error(error))
         self._store.kept_after[_KEEPER] = self._written
-        self._store.give_way = self._give_way
+        self._store.space.give_way = self._give_way
         automatic.on_pruned = self._drop_before_snapshots
 
     def _load(self) -> None:

@@ -567,7 +567,7 @@ class RaftNode(DictCopy, EngineListener):
             scrub_passes=self.scrubber.passes,
             scrub_bytes=self.scrubber.bytes,
             scrub_age=None if scrubbed is None else now - scrubbed,
-            room_bytes=store.room,
+            room_bytes=store.space.room,
             entries_deleted=store.log.deleted_entries,
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,

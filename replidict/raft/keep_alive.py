@@ -43,7 +43,7 @@ class KeepAlive:
             for peer in list(state.peers.values()):
                 self._outbox.send(peer, ConfirmLeader(state.term, round=0))
         elif (leader := state.leading_peer) is not None:
-            full = state.store.room is not None and state.store.room <= 0  # `has_room` might use the disk
+            full = state.store.space.room is not None and state.store.space.room <= 0  # `has_room` might use the disk
             self._outbox.send(
                 leader,
                 AppendReply(

@@ -11,12 +11,15 @@ On Windows:
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import socket
+import struct
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -109,6 +112,41 @@ def unlock(descriptor: int) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
+def share_range(descriptor: int, start: int, length: int, *, held: bool = True) -> None:
+    """Take or release a read lock on some bytes of a file. Unlike an ordinary POSIX lock, it stays if the process
+    closes another descriptor of the file. Does nothing if the system or the file system has no such locks."""
+    if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
+        request = struct.pack("hhqqi0q", fcntl.F_RDLCK if held else fcntl.F_UNLCK, os.SEEK_SET, start, length, 0)
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, request)
+
+
+def drop_cached(descriptor: int, start: int = 0, length: int = 0) -> None:
+    """On Linux, drop a part of a file from the system's cache, so that it is next read from the disk. A `length` of 0
+    means all the rest. Raises `OSError`."""
+    if sys.platform == "linux":
+        os.posix_fadvise(descriptor, start, length, os.POSIX_FADV_DONTNEED)
+
+
+def read_from_disk(descriptor: int, size: int, offset: int) -> bytes:
+    """Like `read_at`, but bypass the system's cache where that is possible, and leave the cache as it is."""
+    if sys.platform == "linux":
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        skipped = offset % mmap.PAGESIZE  # the offset, the length and the buffer must all be aligned
+        end = skipped + size
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
+            with mmap.mmap(-1, end + -end % mmap.PAGESIZE) as buffer:
+                count = os.preadv(descriptor, [buffer], offset - skipped)
+                return buffer[skipped : min(end, count)]
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOMEM):  # `EINVAL`: the file system can't do it
+                raise
+        finally:
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+    return read_at(descriptor, size, offset)
+
+
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
     """Read up to `size` bytes at an offset in a file. No other thread may use the file at the same time. Raises
     `OSError`."""
@@ -148,15 +186,22 @@ def sync(path: str | os.PathLike[str]) -> None:
         return  # Windows can't sync directories, and doesn't have to, because NTFS keeps a journal of file names
     descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
     try:
-        if sys.platform == "darwin":
-            try:
-                fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, `fsync` leaves the data in the disk's cache
-                return
-            except OSError:
-                pass  # some file systems don't support it; fall back to `fsync`, as SQLite does
-        os.fsync(descriptor)
+        sync_descriptor(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sync_descriptor(descriptor: int) -> None:
+    """Sync an open file to disk. Raises `OSError`."""
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, `fsync` leaves the data in the disk's cache
+            return
+        except OSError as error:
+            # Some file systems don't support it. But a sync that has really failed must not be tried again.
+            if error.errno in (errno.EIO, errno.ENOSPC, errno.EDQUOT):
+                raise
+    os.fsync(descriptor)
 
 
 def descriptor_limit() -> int:

@@ -62,7 +62,6 @@ from replidict.server.supersede_notifier import supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
 from replidict.storage.directory import (
-    DISK_ADVICE,
     Directory,
     InitialState,
     InUseError,
@@ -71,10 +70,10 @@ from replidict.storage.directory import (
     refused_copy,
     without_cluster,
 )
-from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import old_clusters
 from replidict.storage.store import Store
+from replidict.storage.write_ahead_log import wal_of
 from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
@@ -276,6 +275,7 @@ class NodeRunner(ThreadRunner):
             directory.create_database(address, partial(_resume_joining, directory, settings))
         elif directory.create_database(address, partial(_found, directory, settings)):
             cleanup.callback(directory.file.unlink)
+            cleanup.callback(wal_of(directory.file).unlink, missing_ok=True)
             cleanup.callback(directory.mark.unlink, missing_ok=True)
         try:
             tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
@@ -283,18 +283,16 @@ class NodeRunner(ThreadRunner):
             raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
         connection = connect(directory.file, durability)
         cleanup.callback(connection.close)
-        try:
-            mark = HighWaterMark(directory.mark) if durability == "fsync" else None
-        except OSError as error:
-            raise StorageError(f"{directory.mark}: can't be opened: {error.strerror}. {DISK_ADVICE}") from error
-        if mark is not None:
-            cleanup.callback(mark.close)
+        wal = connection.wal
+        assert wal is not None
         file = directory.file.absolute()
         try:
             open_files = OpenFiles(file)
         except OSError as error:
             raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
-        store = Store(connection, file.as_uri(), log_retain=log_retain, mark=mark, file=file, open_files=open_files)
+        store = Store(
+            connection, file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal, file=file, open_files=open_files
+        )
         members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
         own = store.identity.address
         has_moved = named_among([own], address) != own

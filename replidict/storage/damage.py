@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 import sqlite3
+from pathlib import Path
 
 import msgspec
 
-DAMAGE_ADVICE = (
-    "a member of a cluster must never get an older file back, because it would forget votes and entries that others "
-    "count on: remove it from the cluster and let it join again with an empty directory. A node without peers can be "
-    "restored from a backup."
-)
-"""What to do about a damaged file."""
+from replidict.errors import StorageError
 
 DISK_ADVICE = (
     "Make sure the disk has space and is healthy, and that this user may write to every file in the directory, then "
@@ -27,6 +24,43 @@ FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
 text."""
 
 
+class DamagedStorageError(StorageError):
+    """A node's own files show that they are damaged: a checksum is wrong, the database can't be read, the write-ahead
+    log is lost, or the database is behind its mark.
+
+    It is not raised for a failing or full disk, missing permissions, a newer release's file or a copied directory.
+    """
+
+    finding = ""
+    """Which file is damaged and how, without the advice."""
+
+
+def damaged(file: Path, what: str) -> DamagedStorageError:
+    """Return the error for a node's database. `what` describes the damage."""
+    finding = f"{file}: {what}"
+    error = DamagedStorageError(
+        f"{finding}. The file is damaged, and this node will not use it. {damage_advice(file.parent)}"
+    )
+    error.finding = finding
+    return error
+
+
+def damage_advice(directory: Path) -> str:
+    """Return what to do about damage in a node's directory."""
+    paths = shlex.join([str(directory), f"{directory.absolute()}-restored"])
+    return (
+        f"Keep the directory. If this is the only node, `replidict restore {paths}` saves the most, and says if "
+        "anything is missing. If other members have the data, remove it from the cluster and let it join again with an "
+        "empty directory. Never give a member an older file back: it would forget votes and entries that others count "
+        "on."
+    )
+
+
+def sqlite_code(error: sqlite3.Error) -> int:
+    """Return the primary result code of an error, such as `SQLITE_FULL`, or 0 if it has none."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
 def describe_error(error: BaseException) -> str:
     """Return the message of an error. The message is prefixed with the error's class name, except for SQLite and
     operating system errors."""
@@ -38,6 +72,5 @@ def describe_error(error: BaseException) -> str:
 def is_damage(error: BaseException) -> bool:
     """Whether this error means that the file is damaged, and not that the disk is full or failing."""
     if isinstance(error, sqlite3.Error):
-        code = getattr(error, "sqlite_errorcode", None)
-        return code is not None and code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+        return sqlite_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
     return not isinstance(error, OSError)

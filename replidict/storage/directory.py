@@ -27,9 +27,9 @@ from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
 from replidict.runtime.paths import expand_home
 from replidict.security import named_among
-from replidict.storage import schema
+from replidict.storage import high_water_mark, schema
 from replidict.storage.atomic_files import new_database, remove, sync_name, write_atomically
-from replidict.storage.damage import DAMAGE_ADVICE
+from replidict.storage.damage import DamagedStorageError, damage_advice
 from replidict.storage.directory_lock import DirectoryLock
 from replidict.storage.lost_files import refuse_if_lost
 
@@ -101,7 +101,7 @@ class Directory:
         self.path = absolute(path)
         self.file = self.path / FILE_NAME
         """The path of the node's SQLite file."""
-        self.mark = self.path / "mark"
+        self.mark = self.path / high_water_mark.NAME
         """The path of the file that `HighWaterMark` writes."""
         self.joining = self.path / "joining"
         """The path of the file that stores the node's id while the node is joining a cluster."""
@@ -162,9 +162,9 @@ class Directory:
             return False
         for left in (wal, self.mark):
             if left.exists():
-                raise StorageError(
+                raise DamagedStorageError(
                     f"{file} is missing, but {left.name} is there: the node's data was partly removed. Put the file "
-                    f"back; if it is lost: {DAMAGE_ADVICE}"
+                    f"back if you still have it. {damage_advice(self.path)}"
                 )
         restoring = self.path / f"{FILE_NAME}.restoring"
         if fill is None and restoring.exists():

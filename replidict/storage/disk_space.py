@@ -6,6 +6,8 @@ import errno
 import shutil
 import sqlite3
 from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
@@ -23,7 +25,109 @@ too."""
 COMMIT_BYTES = 16 * 1024
 """The overhead of a commit in the write-ahead log, in bytes, not counting keys and values."""
 
+NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+"""The errors of a disk that is full, rather than failing."""
+
 DAY = 24 * 3600.0
+
+
+class DiskSpace:
+    """The room that one node has on its disk, and its ballast. Only the node's thread uses this class."""
+
+    def __init__(self, db: sqlite3.Connection, file: Path | None) -> None:
+        """If `file` is None, nothing is measured, and there is always room."""
+        self._db = db
+        self._file = file
+        self.give_way: Callable[[int], bool] = lambda lacking: False
+        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. It may delete
+        files that the node can do without, and returns whether it did."""
+        self.room: int | None = None
+        """How many bytes of values can still be stored. Negative if part of the reserve is in use, and None if the free
+        space is unknown."""
+        self.reserve = RESERVE
+        self.unmeasured = inf
+        """How many bytes may be written before the free space is measured again. Negative if part of the reserve is in
+        use."""
+        self.nearly_full = False
+        """Whether the disk had so little free space when it was last measured that a write may need the ballast."""
+        self._ballast_bytes = 0  # how large the ballast should be
+        self._is_writing = False
+        self._is_released = False
+
+    def measure(self, needed: int, bytes_behind: int, *, log_reusable: bool) -> float:
+        """Return how many bytes of values can still be stored. If that is not well above `needed`, other files give way
+        first. `bytes_behind` are not in the state table yet. Raises `OSError` or `sqlite3.Error`."""
+        left = None
+        if self._file is not None:
+            with _unless_out_of_reach():
+                promised = 2 * bytes_behind  # a value is written twice (see `room`)
+                free, self.reserve = room(self._db, self._file, log_reusable)
+                if self.give_way(2 * (needed + promised - free)):
+                    free, _ = room(self._db, self._file, log_reusable)
+                left = free - promised
+                self._adjust_ballast(self._file, promised)
+        self.room = left
+        available = inf if left is None else left
+        self.unmeasured = min(available, MEASURE_EVERY)
+        return available
+
+    def fits(self, changed_pages: int) -> bool:
+        """Whether a transaction that changes this many pages leaves the reserve free, as far as is known. Call this
+        inside a `writing` block."""
+        if self._file is not None:
+            with _unless_out_of_reach():
+                free, reserve = reserve_of(self._file.parent)
+                pages, _, page_bytes = count_pages(self._db)
+                if min(changed_pages, pages) * page_bytes > free - reserve:
+                    self._release_ballast()  # the disk may have filled up since it was measured
+                    return False
+        return True
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """If the disk is nearly full, give the ballast's space to this block. Blocks may be nested."""
+        is_outermost = not self._is_writing
+        self._is_writing = True
+        try:
+            if self.nearly_full:
+                self._release_ballast()
+            yield
+        finally:
+            if is_outermost:
+                self._is_writing = False
+                if self._is_released:
+                    self.hold_ballast()
+
+    def hold_ballast(self) -> None:
+        """Take back the ballast's space, as far as it is free."""
+        self._is_released = False
+        if self._file is not None:
+            ballast.hold(self._file.parent, self._ballast_bytes)
+
+    def _release_ballast(self) -> None:
+        if self._file is not None and not self._is_released:
+            self._is_released = True
+            ballast.release(self._file.parent)
+
+    def _adjust_ballast(self, file: Path, promised: int) -> None:
+        """Resize the ballast, and find out whether writes need it."""
+        free, reserve = reserve_of(file.parent)
+        size = self._db.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchone()[0]
+        promised += max(size - file.stat().st_size, 0)  # values that are only in the write-ahead log
+        self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
+        held = ballast.hold(file.parent, self._ballast_bytes)
+        self.nearly_full = free - held < reserve + held
+
+
+@contextmanager
+def _unless_out_of_reach() -> Iterator[None]:
+    """Skip the rest of a measurement if the directory can't be examined, unless its disk has failed. `OpenFiles`
+    reports a directory that was removed or renamed."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise
 
 
 class Forecast:

@@ -5,8 +5,8 @@ that it acknowledged can make the cluster lose committed writes.
 
 Rules:
 
-1. The mark is written after each commit, but never synced. After a power cut it may be stale, but it is never ahead of
-   what the database had synced. So a database that is behind the mark has lost data.
+1. The mark is written after each commit, but not synced then. After a power cut it may be stale, but it is never ahead
+   of what the database had synced. So a database that is behind the mark has lost data.
 2. The file has two slots in different sectors, each with a checksum. They are written alternately, so if a crash leaves
    one of them half written, the other is intact. If neither can be read, the database is not checked.
 3. The log's last index decreases only when entries are truncated or a snapshot replaces them. `cuts` counts how often
@@ -14,6 +14,7 @@ Rules:
 4. A third sector stores the index up to which this node has applied its log. The log can't provide this index, because
    each entry records only the commit index at the time it was written. The sector is not updated after every entry, so
    it may lag slightly.
+5. The size of the write-ahead log is synced whenever it changes, which is rare (see `write_ahead_log`).
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ import zlib
 from functools import lru_cache
 from pathlib import Path
 
-from replidict.runtime.operating_system import BINARY, read_at, write_at
+from replidict.runtime.operating_system import BINARY, read_at, sync_descriptor, write_at
 from replidict.storage import schema
+
+NAME = "mark"
 
 _SLOT = struct.Struct("<QQQQI")  # number, term, cuts, last index, vote
 _CRC = struct.Struct("<I")
-_APPLIED = struct.Struct("<Q")
+_NUMBER = struct.Struct("<Q")
 _SECTOR = 4096  # distance between the slots, in bytes
+_WAL_BYTES_AT = _SECTOR // 2  # in the block of the first slot, so that it needs no more room on a full disk
 
 
 class HighWaterMark:
@@ -39,15 +43,22 @@ class HighWaterMark:
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         """Open or create the file. Raises `OSError`."""
         self._descriptor = os.open(path, flags | BINARY, 0o600)
-        self._number, self._term, self._cuts, self._last_index, self._vote = max(
-            (self._read(_SLOT, slot) for slot in (0, 1)), key=lambda found: found[0]
-        )
-        (self.applied,) = self._read(_APPLIED, 2)
-        """This node has applied its log at least up to this index. 0 if that is unknown."""
+        try:
+            self._number, self._term, self._cuts, self._last_index, self._vote = max(
+                (self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)), key=lambda found: found[0]
+            )
+            (self.applied,) = self._read(_NUMBER, 2 * _SECTOR)
+            """This node has applied its log at least up to this index. 0 if that is unknown."""
+            (self.wal_bytes,) = self._read(_NUMBER, _WAL_BYTES_AT)
+            """The write-ahead log has a header and at least this size. 0 if it may be empty or missing."""
+        except OSError as error:
+            self.close()
+            error.filename = str(path)
+            raise
 
-    def _read(self, form: struct.Struct, sector: int) -> tuple[int, ...]:
-        """Return the numbers in a sector, or zeros if they can't be read or their checksum is wrong."""
-        data = read_at(self._descriptor, form.size + _CRC.size, sector * _SECTOR)
+    def _read(self, form: struct.Struct, offset: int) -> tuple[int, ...]:
+        """Return the numbers at an offset, or zeros if they can't be read or their checksum is wrong."""
+        data = read_at(self._descriptor, form.size + _CRC.size, offset)
         if len(data) == form.size + _CRC.size and data[form.size :] == _CRC.pack(zlib.crc32(data[: form.size])):
             return form.unpack_from(data)
         return form.unpack(bytes(form.size))
@@ -71,14 +82,32 @@ class HighWaterMark:
     def note_applied(self, index: int) -> None:
         """Record that this node has applied its log up to this index. Raises `OSError`."""
         self.applied = index
-        data = _APPLIED.pack(index)
+        data = _NUMBER.pack(index)
         write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), 2 * _SECTOR)
+
+    def note_wal_bytes(self, size: int) -> None:
+        """Durably record `wal_bytes`, if it has changed. Raises `OSError`."""
+        if size != self.wal_bytes:
+            self.wal_bytes = size
+            data = _NUMBER.pack(size)
+            write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), _WAL_BYTES_AT)
+            sync_descriptor(self._descriptor)
 
     def close(self) -> None:
         """Close the file. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def read_mark(directory: Path) -> HighWaterMark | None:
+    """Return the mark in a node's directory, already closed, or None if there is none. Raises `OSError`."""
+    try:
+        mark = HighWaterMark(directory / NAME, os.O_RDONLY)
+    except FileNotFoundError:
+        return None
+    mark.close()
+    return mark
 
 
 @lru_cache

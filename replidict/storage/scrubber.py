@@ -46,7 +46,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
-from replidict.storage.damage import DAMAGE_ADVICE
+from replidict.storage.damage import damage_advice
 from replidict.storage.directory import leave_note
 from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
@@ -174,7 +174,7 @@ class Scrubber:
     def _differs(self, what: str) -> None:
         """Stop the node, and leave a note so that it is not started again (rule 4)."""
         text = f"{what} is not what this node has in memory, though its checksum is right"
-        note = f"{self._store.name}: {text}. One of the two has changed: {DAMAGE_ADVICE}"
+        note = f"{self._store.name}: {text}. One of the two has changed. {damage_advice(self._directory)}"
         raise self._store.broken(text + leave_note(self._directory, note))
 
     def _follow(self, changes: Changes) -> None:
@@ -336,7 +336,7 @@ class Shrinker:
             self._free.append(free)
             if room <= 0:
                 store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
-            if store.room is not None and (warning := self._forecast.warning(now, store.room)):
+            if store.space.room is not None and (warning := self._forecast.warning(now, store.space.room)):
                 logger.warning("%s: %s", store.name, warning)
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
@@ -346,7 +346,7 @@ class Shrinker:
         seconds, share = IDLE if idle else under_load
         self._deleting = bool(store.table.leftover)
         if self._deleting:
-            seconds, share = LEFTOVER if store.room is None or store.room > 0 else LEFTOVER_WHEN_FULL
+            seconds, share = LEFTOVER if store.space.room is None or store.space.room > 0 else LEFTOVER_WHEN_FULL
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:
             self._surplus -= store.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)

@@ -25,7 +25,8 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import remove
-from replidict.storage.damage import DAMAGE_ADVICE, FAILURES, is_damage
+from replidict.storage.damage import FAILURES, damaged, is_damage
+from replidict.storage.database import path_of
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
@@ -100,22 +101,20 @@ def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
     except (StorageError, *FAILURES) as error:
         remove(target)
         if isinstance(error, StorageError) or is_damage(error):
-            check_source(source_uri, source_uri)
+            check_source(source_uri)
         raise ReplidictError(f"{target}: could not take a snapshot: {error}") from error
 
 
-def check_source(uri: str, name: str) -> None:
+def check_source(uri: str) -> None:
     """Raise `StorageError` if a node's file is damaged. This is called when a snapshot of the file has turned out to be
-    damaged. `name` identifies the file in the error message."""
+    damaged."""
     try:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             db.execute("BEGIN")
             check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
     except (Damage, *FAILURES) as error:
         if isinstance(error, Damage) or is_damage(error):
-            raise StorageError(
-                f"{name}: damaged: {error}. This node has stopped, and will not use the file: {DAMAGE_ADVICE}"
-            ) from error
+            raise damaged(path_of(uri), f"damaged: {error}") from error
 
 
 def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up: LookUp = nothing) -> None:

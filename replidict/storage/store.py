@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
@@ -33,13 +33,23 @@ from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
-from replidict.storage import atomic_files, ballast, disk_space, large_values, log, schema, state_table
-from replidict.storage.damage import DAMAGE_ADVICE, DISK_ADVICE, FAILURES, MEMORY_ADVICE, describe_error, is_damage
+from replidict.storage import atomic_files, disk_space, large_values, log, schema, state_table
+from replidict.storage.damage import (
+    DISK_ADVICE,
+    FAILURES,
+    MEMORY_ADVICE,
+    damaged,
+    describe_error,
+    is_damage,
+)
+from replidict.storage.database import path_of
+from replidict.storage.disk_space import COMMIT_BYTES, NO_ROOM, DiskSpace
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.lost_files import OpenFiles
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
 from replidict.storage.state_table import RANGE_ROWS, ROW_PAGES, Edits, StateTable, load_state
+from replidict.storage.write_ahead_log import WriteAheadLog
 from replidict.version import LEVEL
 
 logger = Logger(__name__)
@@ -60,12 +70,14 @@ class Store:
         *,
         log_retain: int,
         mark: HighWaterMark | None = None,
+        wal: WriteAheadLog | None = None,
         file: Path | None = None,
         open_files: OpenFiles | None = None,
     ) -> None:
         """`connection` is an open connection to `uri` in autocommit mode, for example from `database.connect`. `close`
         closes both the connection and `mark`. `file` is the path of the database. If it is None, the free space on the
-        disk is not checked. Without `open_files`, the store doesn't notice if its files are lost.
+        disk is not checked. Without `open_files`, the store doesn't notice if its files are lost. Without `wal`, it
+        runs no checkpoints.
 
         Raises `StorageError` if the contents of the file are damaged or contradict each other.
         """
@@ -81,26 +93,17 @@ class Store:
         """Whether the last compaction would have deleted more entries without `kept_after`."""
         self.on_compact: Callable[[], None] = lambda: None
         """Called whenever the store looks for log entries to delete."""
-        self.give_way: Callable[[int], bool] = lambda lacking: False
-        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. It may delete
-        files that the node can do without, and returns whether it did."""
         self._db = connection
         self._mark = mark
         self._failed: StorageError | None = None
         self._interrupted = StorageError(f"{self.name}: a write was interrupted. This node has stopped")
         self.term_pending = False
         """Whether the term, the vote or the configuration has changed and is not on disk yet."""
-        self._file, self._open_files = file, open_files
-        self._nearly_full = False
-        """Whether the disk had so little free space when it was last measured that a write may need the ballast."""
-        self._ballast_bytes = 0  # how large the ballast should be
-        self._writing = self._ballast_released = False
-        self._unmeasured = inf
-        """How many bytes may be written before the free space is measured again. Negative if part of the reserve is in
-        use."""
-        self.room: int | None = None
-        """How many bytes of values can still be stored. Negative if part of the reserve is in use, and None if the free
-        space is unknown."""
+        self._open_files = open_files
+        self.space = DiskSpace(connection, file)
+        self.wal = wal
+        self._wal_due_in: float = 0
+        """How many more bytes may be committed before `_tend_wal` is due."""
         self.commits, self._tidy_since = 0, -1
         self._log_copied = False
         """Whether `tidy` has copied the whole write-ahead log to the database, so that the next write can reuse the
@@ -130,7 +133,7 @@ class Store:
             )
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
-        self.table.fits = self._fits
+        self.table.fits = self.space.fits
         self.record = self.table.gather
         """Call this each time entries have been applied, with the term of the last one and the changes that they made.
         If one of the entries is a configuration, also call `set_members`."""
@@ -269,7 +272,7 @@ class Store:
             return False
         if self._open_files is not None:
             self._open_files.check_quickly()
-        if self._nearly_full:
+        if self.space.nearly_full:
             with self._write():
                 self._commit(commit_index)
         else:
@@ -301,7 +304,11 @@ class Store:
                 db.execute("COMMIT")
             self.commits += 1
             # The entries are written twice: to the log, and later to the state table.
-            self._unmeasured -= disk_space.COMMIT_BYTES + 2 * self.log.appended_bytes
+            size = COMMIT_BYTES + 2 * self.log.appended_bytes
+            self.space.unmeasured -= size
+            self._wal_due_in -= size
+            if explicit or self._wal_due_in < 0:
+                self._tend_wal()
             self.log.written(self.applied.index)
             self.term_pending = False
             if self._mark is not None:
@@ -309,6 +316,9 @@ class Store:
         except BaseException as error:
             self._fail("write", error)
             raise
+
+    def _tend_wal(self) -> None:
+        self._wal_due_in = inf if self.wal is None else self.wal.after_commit(self._db, self.format.level)
 
     def _is_one_insert(self) -> bool:
         """Whether `commit` needs only one statement, because nothing but a few small log entries is pending."""
@@ -326,7 +336,7 @@ class Store:
         """
         # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
-            self._unmeasured -= disk_space.COMMIT_BYTES
+            self.space.unmeasured -= COMMIT_BYTES
             with self._write():
                 with self._transaction():
                     self._move_on(self.table.write_small_step())
@@ -342,10 +352,13 @@ class Store:
 
     def note_applied(self, index: int) -> None:
         """Record in the high-water mark how far this node has applied its log. This is read when the node starts after
-        a crash."""
+        a crash. Raises `StorageError`."""
         if self._mark is not None and index > self._mark.applied:
-            with suppress(OSError):  # if this fails, a restarted node learns the commit index from the leader
+            try:
                 self._mark.note_applied(index)
+            except OSError as error:
+                if error.errno not in NO_ROOM:  # a restarted node can also learn the index from the leader
+                    self._fail("write its mark", error)
 
     def flush(self) -> None:
         """Bring the state table up to date, and delete its leftover rows. Raises `StorageError`."""
@@ -428,14 +441,16 @@ class Store:
     def rescue(self, commit_index: int) -> None:
         """Move everything into the database file, after the files were lost. If that file still exists somewhere, it is
         then complete without its write-ahead log. Raises `StorageError`."""
-        self._file, self.room, self._unmeasured, self._nearly_full = None, None, inf, False
+        self.space = DiskSpace(self._db, None)
+        self.table.fits = self.space.fits
         open_files, self._open_files = self._open_files, None
         try:
             self.commit(commit_index)
             self.write_changes()
             # Empty the log, so that SQLite won't apply it to another database that has taken this one's place.
-            with self._write(), suppress(sqlite3.OperationalError):
-                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            if self.wal is not None:
+                with self._write():
+                    self.wal.empty(self._db)
         finally:
             self._open_files = open_files
 
@@ -454,57 +469,19 @@ class Store:
         """Whether values of `size` bytes can be stored (rule 5). If there is too little space, this first tries to free
         some. Raises `StorageError`."""
         size += self.log.appended_bytes
-        if size <= self._unmeasured:
+        if size <= self.space.unmeasured:
             return True
         if self.measure(size) < size and (self.table.behind or self._tidy_since != self.commits):
-            self.tidy(self._reserve // 2)
+            self.tidy(self.space.reserve // 2)
             self.measure()
-        return self.room is None or size <= self.room
-
-    def _fits(self, changed_pages: int) -> bool:
-        """Whether a transaction that changes this many pages leaves the reserve free, as far as is known."""
-        if self._file is not None:
-            with suppress(OSError):  # see `measure`
-                free, reserve = disk_space.reserve_of(self._file.parent)
-                pages, _, page_bytes = disk_space.count_pages(self._db)
-                if min(changed_pages, pages) * page_bytes > free - reserve:
-                    self._release_ballast()  # the disk may have filled up since it was measured
-                    return False
-        return True
+        return self.space.room is None or size <= self.space.room
 
     def measure(self, needed: int = 0) -> float:
         """Measure the free space on the disk, and return how many bytes of values can still be stored. If that is not
         well above `needed`, other files give way first. Raises `StorageError`."""
-        room = None
-        if self._file is not None:
-            # `OSError` is raised if the directory was removed or renamed, which `check_files` reports.
-            with self.errors("read"), suppress(OSError):
-                log_reusable = self._log_copied and self._tidy_since == self.commits
-                free, self._reserve = disk_space.room(self._db, self._file, log_reusable)
-                # Changes that are not in the state table yet must still be written twice (see `disk_space.room`).
-                room = free - 2 * self.table.bytes_behind
-                if self.give_way(2 * (needed - room)):  # a value is written twice
-                    room = disk_space.room(self._db, self._file, log_reusable)[0] - 2 * self.table.bytes_behind
-                self._adjust_ballast(self._file)
-        self.room, left = room, inf if room is None else room
-        self._unmeasured = min(left, disk_space.MEASURE_EVERY)
-        return left
-
-    def _adjust_ballast(self, file: Path) -> None:
-        """Resize the ballast, and find out whether writes need it. Raises `OSError`."""
-        free, reserve = disk_space.reserve_of(file.parent)
-        size = self._db.execute("PRAGMA page_count").fetchone()[0] * self._page_bytes
-        # Values that were accepted may not be in the state table yet, or only in the write-ahead log.
-        promised = 2 * self.table.bytes_behind + max(size - file.stat().st_size, 0)
-        self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
-        held = ballast.hold(file.parent, self._ballast_bytes)
-        self._nearly_full = free - held < reserve + held
-
-    def _release_ballast(self) -> None:
-        """Release the ballast until the current `_write` block ends."""
-        if self._file is not None and not self._ballast_released:
-            self._ballast_released = True
-            ballast.release(self._file.parent)
+        log_reusable = self._log_copied and self._tidy_since == self.commits
+        with self.errors("read"):
+            return self.space.measure(needed, self.table.bytes_behind, log_reusable=log_reusable)
 
     def tidy(self, retain_bytes: int | None = None) -> None:
         """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
@@ -526,12 +503,19 @@ class Store:
 
     def checkpoint(self) -> bool:
         """Run a checkpoint, which copies the write-ahead log to the database file. The database file grows and shrinks
-        only during checkpoints. Returns False if a reader or a full disk prevented a complete copy."""
+        only during checkpoints. Returns False if a reader or a full disk prevented a complete copy. Raises
+        `StorageError`."""
         self.table.pages_changed = 0
-        with self._write(), suppress(sqlite3.OperationalError):
-            (_, frames, copied) = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-            return bool(frames == copied)
-        return False
+        with self._write():
+            return self.wal is None or self.wal.checkpoint(self._db)
+
+    def renew_wal(self) -> bool:
+        """Copy the write-ahead log to the database, and begin a new one. Returns False if a reader or a full disk
+        prevented that. Raises `StorageError`."""
+        self.check_files()
+        self._wal_due_in = 0
+        with self._write():
+            return self.wal is None or self.wal.renew(self._db)
 
     def pages(self) -> tuple[int, int]:
         """Return how many pages the database has, and how many are free. Raises `StorageError`."""
@@ -600,21 +584,13 @@ class Store:
         yield
         self._db.execute("COMMIT")
         self.commits += 1
+        self._tend_wal()
 
     @contextmanager
     def _write(self, verb: str = "write") -> Iterator[None]:
         """Like `errors`, for a block that writes. If the disk is nearly full, the block gets the ballast's space."""
-        outermost, self._writing = not self._writing, True
-        try:
-            with self.errors(verb):
-                if self._nearly_full:
-                    self._release_ballast()
-                yield
-        finally:
-            if outermost:
-                released, self._writing, self._ballast_released = self._ballast_released, False, False
-                if released and self._file is not None:
-                    ballast.hold(self._file.parent, self._ballast_bytes)
+        with self.errors(verb), self.space.writing():
+            yield
 
     @contextmanager
     def errors(self, verb: str) -> Iterator[None]:
@@ -653,9 +629,7 @@ class Store:
     def broken(self, what: str) -> StorageError:
         """Mark the store as permanently failed because its contents are damaged, and return the error. `what` describes
         the damage."""
-        self._failed = StorageError(
-            f"{self.name}: {what}. The file is damaged, and this node will not use it: {DAMAGE_ADVICE}"
-        )
+        self._failed = damaged(path_of(self.uri), what)
         return self._failed
 
     # -- snapshots --------------------------------------------------------------------------------------------------
@@ -719,16 +693,17 @@ class Store:
             if self._failed is None:
                 self.measure()
                 self.flush()
-                if self._nearly_full:
-                    self.checkpoint()  # closing would do this, too, but without the ballast
+                self.checkpoint()  # closing would do this, too, but without the ballast, and would ignore errors
         except StorageError as error:
             logger.warning("%s", error)
         finally:
+            if self._failed is not None and self.wal is not None:
+                self.wal.must_stay = True
             self._db.close()
             if self._mark is not None:
                 self._mark.close()
-        if self._nearly_full and self._file is not None:
-            ballast.hold(self._file.parent, self._ballast_bytes)  # closing has deleted the write-ahead log
+        if self.space.nearly_full:
+            self.space.hold_ballast()  # closing has deleted the write-ahead log
 
     def abandon(self) -> None:
         """Close the high-water mark in a forked child, which must not touch SQLite's connection."""

@@ -27,7 +27,7 @@ import pytest
 from replidict import ClosedError, HistoryLost, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.node import backups
 from replidict.runtime.operating_system import user_id
-from replidict.storage import atomic_files, directory, offline, schema, snapshot
+from replidict.storage import directory, offline, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import Dict, cluster, free_addresses, wait_until
 from tests.support.internals import copy_of, runner_of
@@ -360,7 +360,7 @@ def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, mon
 
     with monkeypatch.context() as patched:
         (tmp_path / "r").mkdir()
-        patched.setattr(atomic_files, "remove", lambda path: None)
+        patched.setattr(directory, "remove", lambda path: None)
         patched.setattr(directory, "sync", Mock(side_effect=SystemExit))
         with pytest.raises(SystemExit):
             ReplicatedDict.restore(made.path, tmp_path / "r")

@@ -127,7 +127,7 @@ def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
         ("UPDATE state SET value = x'00' WHERE position = 5", "checksum of state row 5"),
         ("DELETE FROM state WHERE position = 5", "keys"),
         ("UPDATE session SET data = x'00'", "checksum of session"),
-        ("DELETE FROM session", "sessions"),
+        ("DELETE FROM session", "1 session"),
         ("UPDATE fact SET data = x'00' WHERE name = 'vote'", "checksum of 'vote'"),
         (LOSE_VOTE, "its term 0 is below the last log entry's 1"),
         ("DELETE FROM fact WHERE name = 'vote'", "facts"),

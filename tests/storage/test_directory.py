@@ -167,7 +167,7 @@ def test_certificates_by_relative_paths(tmp_path: Path, monkeypatch: pytest.Monk
 def test_the_names_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When a directory is created for a node, its parent is synced, so that the name survives a power failure."""
     synced: list[Path] = []
-    monkeypatch.setattr("replidict.storage.directory.sync", synced.append)
+    monkeypatch.setattr("replidict.storage.atomic_files.sync", synced.append)
     ReplicatedDict[str, int](tmp_path / "a" / "b" / "n").close()
     assert {tmp_path, tmp_path / "a", tmp_path / "a" / "b"} <= set(synced)
 

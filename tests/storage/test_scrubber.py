@@ -294,7 +294,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
 ) -> None:
     """If the disk has no free space, but the node's own files do, the node reports room and logs no warning."""
     with filled(tmp_path, 20, "x" * 100_000) as node:
-        node.store._file = node.file  # turns on the checks of free space
+        node.store.space._file = node.file  # turns on the checks of free space
         node.perform(cmd.Clear())
         node.store.tidy(retain_bytes=0)
         monkeypatch.setattr(disk_space, "reserve_of", lambda _: (disk_space.RESERVE - 100_000, disk_space.RESERVE))
@@ -303,7 +303,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
         node.put("small", 1)
         now = shrinker.next_deadline()
         shrinker.step()
-        assert (node.store.room or 0) > 1_000_000 and "full" not in caplog.text
+        assert (node.store.space.room or 0) > 1_000_000 and "full" not in caplog.text
 
 
 @pytest.mark.parametrize(("took", "interval"), [(0.01, scrubber.SHRINK_EVERY), (2.0, 20.0), (600.0, 30.0)])

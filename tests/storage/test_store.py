@@ -20,11 +20,11 @@ from replidict.machine.codec import DEFAULT_CODEC, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import log, schema, snapshot, state_table
-from replidict.storage.database import log_bytes
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
 from replidict.storage.store import CHECKPOINT_PAGES
+from replidict.storage.write_ahead_log import log_bytes
 from replidict.version import LEVEL
 from tests.support.state_machine import reloaded
 from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
@@ -212,7 +212,7 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
         for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
             uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
             assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
-            snapshot.check_source(uri, "the node's file")
+            snapshot.check_source(uri)
             with rig(path) as again:
                 assert (again.content(), again.machine.digest()) == (one.content(), one.machine.digest())
                 counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]

@@ -1,6 +1,6 @@
 """Tells a write-ahead log with a torn end from a damaged one, and tests the high-water mark.
 
-The rules are those of `storage/database.py` and `storage/high_water_mark.py`.
+The rules are those of `storage/write_ahead_log.py` and `storage/high_water_mark.py`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import pytest
 from replidict.machine.commands import NO_OP
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import snapshot
-from replidict.storage.database import check_wal
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Vote
+from replidict.storage.write_ahead_log import check_wal
 from tests.support.storage import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
 
 FLIPS = 100

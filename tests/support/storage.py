@@ -22,9 +22,9 @@ from replidict.machine.outcomes import BatchApplied
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import schema
+from replidict.storage.damage import DamagedStorageError
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by
-from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.offline import inspect
 from replidict.storage.scrubber import Scrubber
 from replidict.storage.snapshot import Snapshot, create
@@ -51,9 +51,9 @@ class Rig:
             self.file = self.directory.file
             self.directory.create_database(founders[0], lambda: founded_by(founders))
             self.connection = files.enter_context(closing(connect(self.file, "fsync")))
-            mark = files.enter_context(closing(HighWaterMark(self.directory.mark)))
+            wal: Any = self.connection.wal
             self.wrapped: Any = wrap(self.connection) if wrap else self.connection
-            self.store = Store(self.wrapped, self.file.as_uri(), log_retain=log_retain, mark=mark)
+            self.store = Store(self.wrapped, self.file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal)
             self.log: Any = self.store.log
             self.machine = StateMachine(DEFAULT_CODEC)
             self.store.load_into(self.machine)
@@ -207,7 +207,9 @@ def verdict(path: Path, expected: tuple[Any, ...]) -> str:
     except StorageError as error:
         text = str(error)
         assert str(path / FILE_NAME) in text, f"does not name the file: {text}"
-        assert "remove it from the cluster" in text, f"does not say what to do: {text}"
+        is_damage = isinstance(error, DamagedStorageError)
+        assert is_damage is ("newer release" not in text), text
+        assert ("remove it from the cluster" in text) is is_damage, f"gives the wrong advice: {text}"
         return text
     try:
         found = opened.everything()

@@ -1,0 +1,335 @@
+"""The write-ahead log beside a node's file: how it is checked, and when it is copied to the database.
+
+SQLite reads its log up to the first frame with a wrong checksum, and ignores the rest as if it had never been
+written. After a crash, this is correct, because the end of the log may be only half written. But if the log is
+damaged, acknowledged entries and votes would disappear without an error. So the log is checked here before SQLite
+opens it.
+
+The layout of the file (sqlite.org/fileformat2.html, section 4, "The Write-Ahead Log"):
+
+- A header of 32 bytes. It contains a magic number, the format version, the page size, the number of checkpoints, two
+  salts, and a checksum of all these fields. The last bit of the magic number says whether checksums use big-endian
+  words.
+- Frames. Each has a header of 24 bytes, followed by a page of the database. The header contains the page number, the
+  size of the database in pages (or 0 if the frame does not end a transaction), the two salts, and a checksum of this
+  and all earlier frames.
+- After a checkpoint, SQLite writes from the start of the file again, with new salts. It ignores older frames that
+  remain.
+
+Rules:
+
+1. Each commit is synced before the next one begins, and each run of a node begins with an empty log. So after a crash
+   or a power cut, at most the last transaction is half written ("torn").
+2. If a bad frame is followed by a frame of a later transaction with the same salts, the bad frame must have been
+   synced before that transaction began. So the log is damaged.
+3. The header is synced before the first frame is written. So a bad header followed by data means that the log is
+   damaged, unless the whole file is zeros (see `presize`).
+4. From feature level 7 on, the log's size is synced to the mark before the first commit in it is acknowledged. A log
+   that is then missing, shorter or without a header is damaged. The record is cleared before the log shrinks or is
+   closed. An older release would not clear it, so it is not written while one can open the file.
+5. Damage that leaves no trace of a later transaction looks like a torn write. Only `HighWaterMark` can detect it.
+6. The node runs every checkpoint itself, because SQLite ignores the errors of its automatic ones. After an error, the
+   log stays, so that the next start copies all of it again.
+
+Rules 1 to 5 hold only for `durability="fsync"`. If commits are not synced, a power cut may tear several transactions.
+The file `database.UNSYNCED` marks such a log, and the check is then skipped.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+import sys
+from array import array
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from io import FileIO
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.operating_system import (
+    OPEN_FILES_STAY,
+    allocate,
+    drop_cached,
+    read_at,
+    read_from_disk,
+    share_range,
+)
+from replidict.storage import high_water_mark, schema
+from replidict.storage.damage import sqlite_code
+from replidict.storage.disk_space import NO_ROOM
+from replidict.storage.high_water_mark import HighWaterMark, read_mark
+
+HEADER_BYTES = 32
+FRAME_HEADER_BYTES = 24
+FRAMES = 1_000
+"""A node copies the log to the database (a checkpoint) when it has this many frames. A higher limit would mean fewer
+checkpoints, but a higher worst-case write latency."""
+SPARE_BYTES = 1024 * 1024
+"""Extra room in the log for one large transaction, in bytes."""
+
+LOOK_EVERY = 256 * 1024
+"""A node counts the frames again after it has written about this many bytes, so most commits need no system call."""
+
+RECORDING_LEVEL = 7
+"""The feature level from which the log's size is recorded (rule 4)."""
+
+_SECTOR = 512  # a disk writes at least this many bytes atomically
+_MAGIC = 0x377F0682
+_VERSION = 3007000
+_MASK = 0xFFFFFFFF
+
+
+def wal_of(file: Path) -> Path:
+    """Return the path of a database's write-ahead log."""
+    return Path(f"{file}-wal")
+
+
+def check_wal(file: Path, recorded_bytes: int = 0, *, synced: bool = True) -> str | None:
+    """Return an error message if the write-ahead log of this file is damaged, or None if it is not. Raises `OSError` if
+    the log can't be read.
+
+    `recorded_bytes` is its size according to the mark (rule 4). The frames are checked only if they were `synced`.
+    """
+    path = wal_of(file)
+    try:
+        wal = path.open("rb")
+    except FileNotFoundError:
+        return f"{path.name} is missing, and it held the latest writes" if recorded_bytes else None
+    with wal:
+        if (size := os.fstat(wal.fileno()).st_size) < recorded_bytes:
+            return f"{path.name} was cut off: it has {size} of its {recorded_bytes} bytes"
+        if size <= HEADER_BYTES or not (synced or recorded_bytes):
+            return None
+        header = wal.read(HEADER_BYTES)
+        chain = _Chain(header)
+        if not chain.has_header:
+            is_unused = not recorded_bytes and not any(header) and not wal.read().strip(b"\0")
+            return None if is_unused else f"the header of {path.name} is damaged"
+        if synced and (bad := _damaged_frame(wal, chain)):
+            return f"{path.name} is damaged in frame {bad}, and transactions that were committed after it can't be read"
+    return None
+
+
+class _Chain:
+    """Verifies the frames of a log, in order. Each checksum continues the one that is stored before it."""
+
+    def __init__(self, header: bytes) -> None:
+        header = header.ljust(HEADER_BYTES, b"\0")
+        magic, version, page_bytes = struct.unpack_from(">3I", header)
+        self.salts = header[16:24]
+        self.frame_bytes = FRAME_HEADER_BYTES + page_bytes
+        self._swap = (magic & 1 == 1) != (sys.byteorder == "big")
+        self._stored = struct.unpack_from(">2I", header, 24)
+        is_sane = magic & ~1 == _MAGIC and version == _VERSION and page_bytes in _PAGE_SIZES
+        self.has_header = is_sane and _checksum(header[:24], (0, 0), self._swap) == self._stored
+
+    def verify(self, frame: bytes) -> bool:
+        """Whether the checksum of the next frame is right. It covers everything but the salts."""
+        if len(frame) != self.frame_bytes:
+            return False
+        before, self._stored = self._stored, struct.unpack_from(">2I", frame, 16)
+        return _checksum(frame[:8] + frame[24:], before, self._swap) == self._stored
+
+
+def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
+    """Return the number of the first bad frame if a later transaction follows it (rule 2), or else 0."""
+    number = bad = 0
+    ended = False  # whether a transaction has ended in the bad frame or after it
+    while len(frame := wal.read(chain.frame_bytes)) >= FRAME_HEADER_BYTES:
+        number += 1
+        is_current = frame[8:16] == chain.salts
+        if is_current and ended:
+            return bad
+        is_verified = (is_current or not bad) and chain.verify(frame)
+        if bad or not (is_current and is_verified):
+            bad = bad or number
+            # If a sector begins with the salts, the fields before them may still be those of an older frame.
+            is_split = (wal.tell() - len(frame) + 8) % _SECTOR == 0
+            if is_verified or (is_current and not is_split):
+                ended = any(frame[4:8])
+    return 0
+
+
+def forget_size(file: Path) -> None:
+    """Clear the recorded size of a log that no node has open (rule 4). Raises `OSError`."""
+    found = read_mark(file.parent)
+    if found is not None and found.wal_bytes:
+        with closing(HighWaterMark(file.with_name(high_water_mark.NAME))) as mark:
+            mark.note_wal_bytes(0)
+
+
+def log_bytes(page_bytes: int) -> int:
+    """Return the normal size of the log, in bytes. The log may grow larger temporarily, for example when a snapshot is
+    installed. SQLite truncates it to this size the next time it resets the log."""
+    size = FRAMES * (FRAME_HEADER_BYTES + page_bytes) + SPARE_BYTES
+    return size + -size % SPARE_BYTES
+
+
+def presize(file: Path, page_bytes: int, synced: bool) -> None:
+    """Give an empty write-ahead log its normal size, unless the disk is full. Raises `OSError`.
+
+    The node can then go on committing if another program suddenly fills the disk. If commits are `synced`, the file is
+    really filled with zeros, which makes them faster: syncing a file that has grown takes about twice as long, because
+    its new size must be written, too. SQLite ignores the zeros after its last frame.
+    """
+    with open(wal_of(file), "r+b", buffering=0) as wal:
+        try:
+            if synced:
+                os.fsync(wal.fileno())  # or a power cut could leave a mix of zeros and the frames of the previous run
+                for _ in range(0, log_bytes(page_bytes), _ZEROS):
+                    wal.write(bytes(_ZEROS))
+                os.fsync(wal.fileno())
+            else:
+                allocate(wal.fileno(), log_bytes(page_bytes))
+        except OSError as error:
+            wal.truncate(0)
+            if error.errno not in NO_ROOM:
+                raise
+
+
+_ZEROS = 64 * 1024
+"""How many bytes `presize` writes at a time. Linux may cache the data of each write as one block of memory. Later, when
+SQLite changes a single page of that block, Linux counts the whole block as written (`write_bytes` in /proc). So larger
+writes would make that number misleading."""
+
+_PAGE_SIZES = frozenset(2**exponent for exponent in range(9, 17))
+
+
+def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int]:
+    """Continue the checksum `start` over `data`, in pairs of 32-bit words, as SQLite does for its write-ahead log
+    (section 4.2)."""
+    words = array("I", data)
+    if swap:
+        words.byteswap()
+    first, second = start
+    pairs = iter(words)
+    for one, other in zip(pairs, pairs, strict=True):
+        first = (first + one + second) & _MASK
+        second = (second + other + first) & _MASK
+    return first, second
+
+
+# -- the log of a running node ----------------------------------------------------------------------------------------
+#
+# SQLite tells other processes that it uses the database and the log's index (`-shm`) by holding POSIX locks on them.
+# A program loses these if it closes any descriptor of the file, for instance when it packs its data folder. The next
+# reader would then truncate the index or delete the log under the node. So the node also holds both locks in a way that
+# survives this. The offsets are from sqlite.org/walformat.html and sqlite.org/fileformat2.html.
+
+_DATABASE_IN_USE = (0x40000002, 510)
+_INDEX_IN_USE = (128, 1)
+_INDEX_HEADER = struct.Struct("=16xI12x8s")  # the number of committed frames, and the salts
+
+_DROP_BYTES = 4 * 1024 * 1024  # how much of the database is dropped from the system's cache at a time
+
+
+class WriteAheadLog:
+    """The log of an open node. Only the node's thread uses it. Its methods raise `OSError` or `sqlite3.Error`."""
+
+    def __init__(self, file: Path, page_bytes: int, *, synced: bool) -> None:
+        """Call this when SQLite has opened `file` and its log."""
+        self._file = file
+        self._page_bytes = page_bytes
+        self.must_stay = False
+        """Whether closing must leave the log as it is, because something has failed (rule 6)."""
+        with ExitStack() as opened:
+            self._database, self._log, self._index = (
+                opened.enter_context(open_closed_in_child(partial(FileIO, f"{file}{ending}")))
+                for ending in ("", "-wal", "-shm")
+            )
+            self.mark: HighWaterMark | None = None
+            """The node's high-water mark, or None if commits are not synced."""
+            if synced:
+                self.mark = opened.enter_context(closing(HighWaterMark(file.with_name(high_water_mark.NAME))))
+            share_range(self._database.fileno(), *_DATABASE_IN_USE)
+            share_range(self._index.fileno(), *_INDEX_IN_USE)
+            self._opened = opened.pop_all()
+
+    @property
+    def is_open(self) -> bool:
+        """False after `close`, and in a forked child."""
+        return not self._log.closed
+
+    def _committed(self) -> tuple[int, bytes]:
+        """Return how many frames are committed, and their salts."""
+        return _INDEX_HEADER.unpack(read_at(self._index.fileno(), _INDEX_HEADER.size, 0))
+
+    def after_commit(self, db: sqlite3.Connection, level: int) -> int:
+        """Record the log's size and run a checkpoint, if these are due. `level` is the feature level of the file.
+        Returns how many bytes may be written before the next call."""
+        frames, _ = self._committed()
+        if not frames:
+            return 0
+        normal = log_bytes(self._page_bytes)
+        if self.mark is not None and level >= RECORDING_LEVEL and self.mark.wal_bytes < normal:
+            # SQLite truncates a larger log to the normal size by itself.
+            self.mark.note_wal_bytes(min(os.fstat(self._log.fileno()).st_size, normal))
+        if frames >= FRAMES:
+            self.checkpoint(db)
+        return LOOK_EVERY
+
+    def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:
+        """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy."""
+        try:
+            busy, frames, copied = db.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+        except sqlite3.Error as error:
+            if sqlite_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+                return False
+            self.must_stay = True
+            raise
+        return not busy and bool(frames == copied)
+
+    def empty(self, db: sqlite3.Connection) -> bool:
+        """Like `checkpoint`, but also truncate the log. Call `after_commit` after the next commit."""
+        if self.mark is not None:
+            self.mark.note_wal_bytes(0)
+        return self.checkpoint(db, "TRUNCATE")
+
+    def renew(self, db: sqlite3.Connection) -> bool:
+        """Like `empty`, but then give the log its normal size again."""
+        if emptied := self.empty(db):
+            presize(self._file, self._page_bytes, synced=self.mark is not None)
+        return emptied
+
+    def verify(self) -> Iterator[None]:
+        """Check the committed frames on the disk, and yield after each. The node may write in between. Raises
+        `schema.Damage`."""
+        frames, salts = self._committed()
+        if not frames or self.mark is None:
+            return
+        name = wal_of(self._file).name
+        chain = _Chain(read_from_disk(self._log.fileno(), HEADER_BYTES, 0))
+        if not chain.has_header or chain.salts != salts:
+            raise schema.Damage(f"the header of {name} is damaged")
+        if os.fstat(self._log.fileno()).st_size < self.mark.wal_bytes:
+            raise schema.Damage(f"{name} is damaged: it was cut off")
+        for number in range(frames):
+            frame = read_from_disk(self._log.fileno(), chain.frame_bytes, HEADER_BYTES + number * chain.frame_bytes)
+            if frame[8:16] != salts or not chain.verify(frame):
+                raise schema.Damage(f"{name} is damaged in frame {number + 1}")
+            yield
+            if self._committed()[1] != salts:  # the log has started over
+                return
+
+    def uncache_database(self) -> Iterator[None]:
+        """Drop the database from the system's cache, and yield after each part."""
+        for start in range(0, os.fstat(self._database.fileno()).st_size, _DROP_BYTES):
+            drop_cached(self._database.fileno(), start, _DROP_BYTES)
+            yield
+
+    def release(self) -> None:
+        """Prepare for the connection's end, at which SQLite deletes the log unless it `must_stay`."""
+        if self.mark is not None:
+            self.mark.note_wal_bytes(0)
+        if not self.must_stay:
+            share_range(self._database.fileno(), *_DATABASE_IN_USE, held=False)
+        if OPEN_FILES_STAY:
+            self.close()
+
+    def close(self) -> None:
+        """Close the files. That drops SQLite's POSIX locks, so close the connection first. Idempotent."""
+        self._opened.close()
