@@ -260,6 +260,18 @@ class NoCredentials(SecurityError):
     """An address beyond loopback was given without a secret, a certificate or `insecure=True`."""
 
 
+@_internal
+class DamagedStorageError(StorageError):
+    """A node's own files show that they are damaged: a checksum is wrong, the database can't be read, the write-ahead
+    log is lost, or the database is behind its mark.
+
+    It is not raised for a failing or full disk, missing permissions, a newer release's file or a copied directory.
+    """
+
+    finding = ""
+    """Which file is damaged and how, without the advice."""
+
+
 BY_NAME = {
     name: kind for name, kind in globals().items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
 }

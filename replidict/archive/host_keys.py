@@ -7,7 +7,7 @@ from pathlib import Path
 import paramiko
 
 from replidict.runtime.logging_thread import Logger
-from replidict.storage.directory import private
+from replidict.storage.atomic_files import private
 
 logger = Logger(__name__)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from replidict.errors import StorageError
+from replidict.errors import DamagedStorageError
 
 DISK_ADVICE = (
     "Make sure the disk has space and is healthy, and that this user may write to every file in the directory, then "
@@ -22,17 +22,6 @@ MEMORY_ADVICE = "Give the process more memory, then open it again: what was ackn
 FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
 """The exceptions that reading or writing a file may raise. sqlite3 raises `ValueError` if it can't decode damaged
 text."""
-
-
-class DamagedStorageError(StorageError):
-    """A node's own files show that they are damaged: a checksum is wrong, the database can't be read, the write-ahead
-    log is lost, or the database is behind its mark.
-
-    It is not raised for a failing or full disk, missing permissions, a newer release's file or a copied directory.
-    """
-
-    finding = ""
-    """Which file is damaged and how, without the advice."""
 
 
 def damaged(file: Path, what: str) -> DamagedStorageError:

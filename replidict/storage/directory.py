@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from replidict.errors import RemovedError, StorageError
+from replidict.errors import DamagedStorageError, RemovedError, StorageError
 from replidict.protocol.discovery_messages import Promises
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
@@ -29,7 +29,7 @@ from replidict.runtime.paths import expand_home
 from replidict.security import named_among
 from replidict.storage import high_water_mark, schema
 from replidict.storage.atomic_files import new_database, remove, sync_name, write_atomically
-from replidict.storage.damage import DamagedStorageError, damage_advice
+from replidict.storage.damage import damage_advice
 from replidict.storage.directory_lock import DirectoryLock
 from replidict.storage.lost_files import refuse_if_lost
 

@@ -114,7 +114,7 @@ def check_source(uri: str) -> None:
             check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
     except (Damage, *FAILURES) as error:
         if isinstance(error, Damage) or is_damage(error):
-            raise damaged(path_of(uri), f"damaged: {error}") from error
+            raise damaged(path_of(uri), f"{error}, so this node has stopped") from error
 
 
 def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up: LookUp = nothing) -> None:

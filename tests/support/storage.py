@@ -15,14 +15,13 @@ from typing import Any
 import pytest
 
 from replidict import Options
-from replidict.errors import StorageError
+from replidict.errors import DamagedStorageError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, encode_key
 from replidict.machine.outcomes import BatchApplied
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import schema
-from replidict.storage.damage import DamagedStorageError
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by
 from replidict.storage.offline import inspect
