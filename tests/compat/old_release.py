@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import io
+import os
 import subprocess
 import tarfile
 from functools import cache
@@ -12,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from replidict.version import EARLIER_LEVELS, OLDEST
 from tests.support.tar_files import extract
 
 COMMITS = {
@@ -22,20 +24,25 @@ COMMITS = {
     "0.5.0": "70c87fb341f7ff9ce6305d67f11daa365a5c46b6",
     "0.6.0": "a6ddc6bfc60dd98aa01183d33c1339d81095d2c5",
 }
+PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
+"""The releases that form a cluster with this one."""
+PREVIOUS = PEERS[-1]
 ROOT = Path(__file__).parents[2]
+PARTS = ["replidict", "tests", "docs", "README.md"]
 
 
 @cache
 def sources(release: str) -> Path:
-    """Return a directory with the sources and tests of a release. If the release is not in the Git history, skip the
-    test."""
+    """Return a directory with the sources, tests and documentation of a release. If the release is not in the Git
+    history, skip the test, or fail it in CI."""
     try:
         archived = subprocess.run(
-            ["git", "archive", COMMITS[release], "replidict", "tests"], cwd=ROOT, capture_output=True, check=True
+            ["git", "archive", COMMITS[release], *PARTS], cwd=ROOT, capture_output=True, check=True
         )
     except (OSError, subprocess.CalledProcessError) as error:
         why = getattr(error, "stderr", b"").decode(errors="replace").strip() or str(error)
-        pytest.skip(f"release {release} (commit {COMMITS[release][:7]}) is not in this copy's history: {why}")
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up(f"release {release} is not in the Git history: use a full clone, or `git fetch --unshallow` ({why})")
     folder = TemporaryDirectory(prefix=f"replidict-{release}-")
     atexit.register(folder.cleanup)
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as tar:

@@ -1,15 +1,18 @@
-"""Records what programs can rely on in a release: names and arguments, and pickled objects.
+"""Records what programs can rely on in a release: its interface, and pickled objects.
 
 `python -m tests.compat.released_names tests/compat/data/RELEASE` writes both, for the release that is imported.
 """
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import pickle
+import re
 import sys
 import tempfile
+import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -28,11 +31,21 @@ GIVEN = {
 }  # fmt: skip
 """Only the package creates these objects, so the arguments of their constructors may change."""
 
+SPECIAL = {
+    f"__{name}__"
+    for name in (
+        "getitem", "setitem", "delitem", "contains", "len", "iter", "next", "reversed", "bool", "call", "eq", "hash",
+        "lt", "or", "ror", "ior", "enter", "exit", "aenter", "aexit", "aiter", "anext", "await", "class_getitem",
+        "copy", "deepcopy", "fspath",
+    )
+}  # fmt: skip
+"""The special methods that programs use through Python's syntax and built-in functions."""
+
 Kind = inspect.Parameter
 
 
 def listed() -> Iterator[str]:
-    """Yield a line for each name, with the arguments of functions and classes."""
+    """Yield a line for each name, with the arguments of functions and classes, and a line for each other fact."""
     for name in (*MODULES, *(f"replidict.contrib.{adapter}" for adapter in ADAPTERS)):
         try:
             module = importlib.import_module(name)
@@ -44,6 +57,7 @@ def listed() -> Iterator[str]:
     main = importlib.import_module("replidict.command.main")
     yield from _of_command("$ replidict", main.main if isinstance(main.main, click.Command) else main.cli)
     yield from _of_http()
+    yield from _of_source(Path(main.__file__).parents[2])
 
 
 def _own_names(module: Any) -> list[str]:
@@ -56,9 +70,12 @@ def _own_names(module: Any) -> list[str]:
 
 def _of(name: str, found: Any) -> Iterator[str]:
     if not inspect.isclass(found):
-        yield f"{name} {_arguments(found)}".rstrip() if callable(found) else name
+        yield from _of_callable(name, found) if callable(found) else [name]
         return
-    yield name if found.__name__ in GIVEN else f"{name} {_arguments(found)}".rstrip()
+    yield from [name] if found.__name__ in GIVEN else _of_callable(name, found)
+    for member in SPECIAL & {*dir(found)}:
+        if getattr(found, member) not in (None, getattr(object, member, None)):
+            yield f"special {name}.{member}"
     for base in found.__mro__[1:]:
         if issubclass(found, Exception) and base is not object:
             yield f"{name} < {base.__name__}"
@@ -67,27 +84,49 @@ def _of(name: str, found: Any) -> Iterator[str]:
         if not member.startswith("_") and definer.__module__.startswith(("replidict", "collections")):
             value = inspect.getattr_static(found, member)
             value = value.__func__ if isinstance(value, classmethod | staticmethod) else value
-            yield f"{name}.{member} {_arguments(value) if inspect.isfunction(value) else ''}".rstrip()
+            path = f"{name}.{member}"
+            yield from _of_callable(path, value) if inspect.isfunction(value) else [path]
     for field in getattr(found, "__dataclass_fields__", ()):
         yield f"{name}.{field}"
 
 
-def _arguments(function: Any) -> str:
-    """Format the arguments: `a=` is optional, `*a` is keyword-only, `/a` is positional-only."""
+def _of_callable(name: str, function: Any) -> Iterator[str]:
+    """In the list of arguments, `a=` is optional, `*a` is keyword-only, and `/a` is positional-only."""
     try:
         given = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):
-        return ""
+        given = []
     signs: dict[Any, str] = {Kind.KEYWORD_ONLY: "*", Kind.POSITIONAL_ONLY: "/"}
     signs |= {Kind.VAR_POSITIONAL: "**", Kind.VAR_KEYWORD: "***"}
-    return " ".join(f"{signs.get(each.kind, '')}{each.name}{'=' * (each.default is not Kind.empty)}" for each in given)
+    arguments = (f"{signs.get(each.kind, '')}{each.name}{'=' * (each.default is not Kind.empty)}" for each in given)
+    yield " ".join([name, *arguments])
+    if inspect.iscoroutinefunction(function):
+        yield f"async {name}"
+    yield from (f"default {name} {each.name}={each.default!r}" for each in given if _is_plain(each.default))
+
+
+def _is_plain(default: object) -> bool:
+    """Whether a default is a value that a program could pass, unlike a sentinel."""
+    return isinstance(default, str | bytes | int | float | tuple | None)
 
 
 def _of_command(name: str, command: click.Command) -> Iterator[str]:
+    positional = [each for each in command.params if isinstance(each, click.Argument)]
     for parameter in command.params:
         if isinstance(parameter, click.Option):
             for option in (*parameter.opts, *parameter.secondary_opts):
                 yield f"{name} {option}"
+        label = parameter.opts[0] if isinstance(parameter, click.Option) else f"#{positional.index(parameter) + 1}"
+        yield f"{name} {label}"
+        if parameter.required:
+            yield f"required {name} {label}"
+        if parameter.multiple or parameter.nargs < 0:
+            yield f"repeatable {name} {label}"
+        if parameter.envvar:
+            yield f"environment {parameter.envvar} {name} {label}"
+        if parameter.default is not None and _is_plain(parameter.default):
+            yield f"default {name} {label}={parameter.default!r}"
+        yield from (f"choice {name} {label} {each}" for each in getattr(parameter.type, "choices", ()))
     for each, below in getattr(command, "commands", {}).items():
         yield f"{name} {each}"
         yield from _of_command(f"{name} {each}", below)
@@ -103,6 +142,8 @@ def _of_http() -> Iterator[str]:
     asgi = http.asgi if hasattr(http, "asgi") else importlib.import_module("replidict.http.app").application
     with tempfile.TemporaryDirectory() as path, replidict.ReplicatedDict[Any, Any](path) as d:
         client = TestClient(asgi(d), base_url="http://localhost")
+        for route in client.app.routes:
+            yield from (f"route {method} {route.path_format}" for method in route.methods)
         d["a"] = 1
         for route in ("/status", "/members"):
             found = client.get(route).json()
@@ -110,6 +151,19 @@ def _of_http() -> Iterator[str]:
                 yield f"GET {route} {field}"
         for family in text_string_to_metric_families(client.get("/metrics").text):
             yield from {f"metric {sample.name}" for sample in family.samples}
+
+
+def _of_source(root: Path) -> Iterator[str]:
+    """Yield the environment variables that the code names, and the project's extras and entry points."""
+    for path in (root / "replidict").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if isinstance(node, ast.Call | ast.Dict | ast.Subscript | ast.keyword | ast.Assign | ast.AnnAssign):
+                texts = (str(each.value) for each in ast.iter_child_nodes(node) if isinstance(each, ast.Constant))
+                yield from (f"environment {text}" for text in texts if re.fullmatch(r"[A-Z_]*REPLIDICT_[A-Z_]*", text))
+    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    yield from (f"extra {name}" for name in project["optional-dependencies"])
+    for group, names in {"scripts": project["scripts"], **project.get("entry-points", {})}.items():
+        yield from (f"entry-point {group} {name}" for name in names)
 
 
 def objects() -> Iterator[Any]:

@@ -1,19 +1,22 @@
-"""After a rollback, the previous release can use the archive and the history that this one has written."""
+"""After a rollback, an earlier release can use the archive and the history that this one has written."""
 
 import os
 import subprocess
 import sys
 
+import pytest
+
 from replidict import Archive, Options, ReplicatedDict
-from replidict.version import OLDEST
+from replidict.version import EARLIER_LEVELS, OLDEST
 from tests.compat import old_release
 
 HELD = Options(max_feature_level=OLDEST.level)
 
-ROLLED_BACK = f"""
+ROLLED_BACK = """
+import sys
 from replidict import Archive, ReplicatedDict, __version__
 
-assert __version__ == {OLDEST.version!r}
+assert __version__ == sys.argv[1]
 for source in ("d", "archive"):
     assert [each.value for each in Archive(source).history("k")][-3:] == [1, 2, 3]
     assert Archive(source).at(Archive(source).history("k")[-2].revision)["k"] == 2
@@ -25,14 +28,16 @@ with ReplicatedDict("d", archive="archive", timeout=120) as d:
 """
 
 
-def test_both_releases_read_and_continue_one_archive(tmp_path):
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_both_releases_read_and_continue_one_archive(tmp_path, release):
     """The dict was restored, so that there are snapshots as well as segments."""
     path, archive = tmp_path / "d", tmp_path / "archive"
-    ReplicatedDict(tmp_path / "first", options=HELD, timeout=120).close()
+    held = Options(max_feature_level=EARLIER_LEVELS[release])
+    ReplicatedDict(tmp_path / "first", options=held, timeout=120).close()
     ReplicatedDict.restore(tmp_path / "first", path)
 
     def write(value, others=0):
-        with ReplicatedDict(path, archive=archive, options=HELD, timeout=120) as d:
+        with ReplicatedDict(path, archive=archive, options=held, timeout=120) as d:
             d["k"] = value
             for number in range(others):
                 d["other"] = str(number) * 500_000
@@ -41,8 +46,8 @@ def test_both_releases_read_and_continue_one_archive(tmp_path):
     write(2, others=10)
     write(3)
     assert all(any(tmp_path.glob(each)) for each in ("archive/*/*.db", "archive/*/*.log", "d/history/*/*.log"))
-    environment = os.environ | {"PYTHONPATH": str(old_release.sources(OLDEST.version))}
-    subprocess.run([sys.executable, "-c", ROLLED_BACK], cwd=tmp_path, env=environment, check=True)
+    environment = os.environ | {"PYTHONPATH": str(old_release.sources(release))}
+    subprocess.run([sys.executable, "-c", ROLLED_BACK, release], cwd=tmp_path, env=environment, check=True)
     write(5)
     assert len(os.listdir(archive)) == 1
     for source in (path, archive):

@@ -1,7 +1,7 @@
 """Programs written for an earlier release keep working, because every name that it had is still there.
 
 `tests/compat/data/RELEASE/` contains the names of a release and some pickled objects. `released_names.py` wrote them
-when the release was published, and they never change.
+with that release's own code. Never edit them.
 """
 
 from __future__ import annotations
@@ -16,15 +16,27 @@ import pydantic
 import pytest
 
 import replidict
+from replidict.command.main import main
+from replidict.version import EARLIER_LEVELS
+from tests.compat.old_release import COMMITS
 from tests.compat.released_names import listed
 
 DATA = Path(__file__).parent / "data"
 RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 
 
+EXPLAINED = {
+    "replidict.errors.raise_anew": "an internal function, which no page has named",
+    "default replidict.Options switch_interval=0.0002": "it only affects speed",
+    "async replidict.aio.Job.give_back": "it still returns a coroutine",
+    "async replidict.aio.Queue.put": "without a transaction, it still returns a coroutine",
+    "async replidict.aio.Stream.append": "without a transaction, it still returns a coroutine",
+}
+"""Recorded lines that no longer hold, and why that breaks no program."""
+
+
 def split(lines: list[str]) -> dict[str, list[str]]:
-    """Return the arguments of each name. Names of HTTP, the command line and errors contain spaces and have no
-    arguments."""
+    """Return the arguments of each name. Any other line counts as a name without arguments."""
     found = {}
     for line in lines:
         name, *arguments = line.split(" ") if line.startswith("replidict") and " < " not in line else [line]
@@ -46,21 +58,62 @@ def refused(before: list[str], now: list[str]) -> list[str]:
         same = by_position[position : position + 1] or ["nothing"]
         if same[0].rstrip("=") != each.lstrip("/").rstrip("=") or (each.endswith("=") and not same[0].endswith("=")):
             wrong.append(f"{each}, now {same[0]}")
-    wrong += [each for each in before if each.startswith("*") and each.lstrip("*").rstrip("=") not in names]
-    known = {each.lstrip("*/").rstrip("=") for each in before}
-    needed = [each for each in now if not each.endswith("=") and not each.startswith("**")]
-    return wrong + [f"{each}, which is needed now" for each in needed if each.lstrip("*/") not in known]
+    by_name = [each for each in before if not each.startswith("/") and each != "self"]
+    wrong += [each for each in by_name if each.lstrip("*").rstrip("=") not in names]
+    return wrong + [f"{name}, which is mandatory now" for name in mandatory(now) - mandatory(before)]
+
+
+def mandatory(arguments: list[str]) -> set[str]:
+    return {each.lstrip("*/") for each in arguments if not each.endswith("=") and not each.startswith("**")}
+
+
+def breaks(release: str, now: dict[str, list[str]]) -> list[str]:
+    """Return what a program of this release could rely on, and no longer can."""
+    before = split((DATA / release / "names").read_text().splitlines())
+    gone = before.keys() - now.keys() - EXPLAINED.keys()
+    found = [f"gone: {line}" for line in gone if not line.startswith("required ")]
+    for name in before.keys() & now.keys():
+        found += [f"{name}: {argument}" for argument in refused(before[name], now[name])]
+    for line in now.keys() - before.keys():
+        kind, _, name = line.partition(" ")
+        if (kind == "async" and name in before) or (kind == "required" and name.rpartition(" ")[0] in before):
+            found.append(f"new: {line}")
+    return sorted(found)
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_nothing_is_gone(release: str) -> None:
-    """Every class, field, argument, command-line option, field of an HTTP answer and metric of an earlier release still
-    exists."""
-    before = split((DATA / release / "names").read_text().splitlines())
-    now = present()
-    assert sorted(before.keys() - now.keys()) == []
-    wrong = {name: refused(arguments, now[name]) for name, arguments in before.items()}
-    assert {name: found for name, found in wrong.items() if found} == {}
+    """Every class, field, argument, default, flag, environment variable, route and metric of an earlier release is
+    still there, and nothing has become mandatory."""
+    assert breaks(release, present()) == []
+
+
+def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of these changes is reported, and nothing else."""
+
+    async def close(self): ...
+
+    node, timeout = (next(p for p in main.commands["get"].params if p.name == name) for name in ("node", "timeout"))
+    monkeypatch.setattr(node, "envvar", "REPLIDICT_ADDRESS")
+    monkeypatch.setattr(timeout, "required", True)
+    monkeypatch.setitem(replidict.Options.__init__.__kwdefaults__, "durability", "process")
+    monkeypatch.setattr(replidict.SubDict, "barrier", lambda self, *, timeout: None)
+    monkeypatch.setattr(replidict.SubDict, "__ior__", None)
+    monkeypatch.setattr(replidict.Watch, "close", close)
+    assert breaks("0.6.0", split(list(listed()))) == [
+        "gone: default replidict.Options durability='fsync'",
+        "gone: default replidict.SubDict.barrier timeout=None",
+        "gone: environment REPLIDICT_NODE $ replidict get --node",
+        "gone: special replidict.SubDict.__ior__",
+        "new: async replidict.Watch.close",
+        "new: required $ replidict get --timeout",
+        "replidict.SubDict.barrier: timeout, which is mandatory now",
+    ]
+
+
+def test_every_release_is_recorded() -> None:
+    """So none is left out of these tests by accident."""
+    assert RELEASES == sorted(EARLIER_LEVELS) == sorted(COMMITS)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -83,6 +136,7 @@ def test_a_changed_argument_is_noticed() -> None:
     for now in (
         ["self", "value=", "key", "*timeout="], ["self", "key", "value=", "*seconds="], ["self", "key"],
         ["self", "key", "value", "*timeout="], ["self", "key", "value=", "*timeout=", "*ttl"],
+        ["self", "key", "value=", "*timeout"], ["/self", "/key", "value=", "*timeout="],
     ):  # fmt: skip
         assert refused(before, now) != []
 

@@ -1,4 +1,4 @@
-"""At the previous release's level, the state machine gives the same results and digests as that release."""
+"""At an earlier release's level, the state machine gives the same results and digests as that release."""
 
 import subprocess
 import sys
@@ -9,8 +9,8 @@ import pytest
 from replidict.machine import commands as cmd
 from replidict.machine.access.arguments import check_arguments
 from replidict.machine.equality import Malformed
-from replidict.version import OLDEST
-from tests.compat.old_release import ROOT, sources
+from replidict.version import EARLIER_LEVELS
+from tests.compat.old_release import PEERS, ROOT, sources
 from tests.support.state_machine import NONCE, batch
 from tests.support.token_holder import Generator
 
@@ -45,11 +45,11 @@ def is_valid(operation):
     return True
 
 
-def random_log(seed):
+def random_log(seed, level):
     generator = Generator(seed, [101, 102])
-    kinds = [kind for kind in get_args(cmd.Operation) if kind.level <= OLDEST.level]
+    kinds = [kind for kind in get_args(cmd.Operation) if kind.level <= level]
     limit = cmd.SetLimits({"node": 3000 if seed % 2 else 10**9})
-    yield from map(cmd.encode, [cmd.NoOp(), cmd.RaiseLevel(OLDEST.level), limit, cmd.OpenSession(NONCE)])
+    yield from map(cmd.encode, [cmd.NoOp(), cmd.RaiseLevel(level), limit, cmd.OpenSession(NONCE)])
     tokens = [
         cmd.CreateToken("some", "own/", b"", ("flags/",), ("own/",), None),
         cmd.CreateToken("all", "own/q/", b"", (), ("",), None),
@@ -59,7 +59,7 @@ def random_log(seed):
     for step in range(1, 40):
         for lease, session in enumerate(generator.random.sample([TRUSTED, LIMITED, UNLIMITED], 3), 1):
             made = (generator.make(kind) for kind in generator.random.choices(kinds, k=12))
-            known = (each for each in made if each.needed_level() <= OLDEST.level)
+            known = (each for each in made if each.needed_level() <= level)
             operations = [each for each in known if session != TRUSTED or is_valid(each)]
             operations.append(cmd.Acquire("own/q/", 1000 * session + step, lease, False, 0, True, "", ""))
             sequence = step + (session == TRUSTED)
@@ -74,10 +74,11 @@ def replayed_by(tree, logs):
 
 
 @pytest.mark.slow
-def test_random_batches_with_and_without_tokens():
+@pytest.mark.parametrize("release", PEERS)
+def test_random_batches_with_and_without_tokens(release):
     """That includes the work that each counts as, and what a token or a full dict is refused."""
-    logs = cmd.encode([[*random_log(seed)] for seed in range(30)])
-    before = replayed_by(sources(OLDEST.version), logs)
+    logs = cmd.encode([[*random_log(seed, EARLIER_LEVELS[release])] for seed in range(30)])
+    before = replayed_by(sources(release), logs)
     for now, then in zip(replayed_by(ROOT, logs), before, strict=True):
         assert now == then
     for refusal in ("DictFull", "may not write", "may not use the request", "2 leases", "2 locks and jobs", "2 queues"):

@@ -1,4 +1,4 @@
-"""Snapshots flow both ways between the previous release and the current one, in real processes."""
+"""Snapshots flow both ways between an earlier release and the current one, in real processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from replidict.version import OLDEST
 from tests.compat import old_release
 from tests.support.processes import Process, equal_copies, leader, own_addresses, start_all
 
@@ -14,7 +13,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("old", ["leader", "follower"])
-def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, old: str) -> None:
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, release: str, old: str) -> None:
     addresses = own_addresses(3)
     nodes = [
         Process(tmp_path / f"n{number}", address, set(addresses) - {address}, options={"log_retain": 2})
@@ -22,7 +22,7 @@ def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, old: 
     ]
     *others, behind = nodes
     for node in others if old == "leader" else [behind]:
-        node.tree = old_release.sources(OLDEST.version)
+        node.tree = old_release.sources(release)
     try:
         start_all(nodes)
         behind.kill()

@@ -29,14 +29,13 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import survivors
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
 from tests.compat import old_release
+from tests.compat.old_release import PREVIOUS
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
 from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
-
-PREVIOUS = OLDEST.version
 
 STANDSTILL = 10.0
 """The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
@@ -244,14 +243,15 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
             assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
             for evaluate in old:
-                assert evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())") == "(True, 5, 3)"
+                answer = evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())")
+                assert answer == f"(True, {LEVEL - 1}, 3)"
         assert_waits_for("waits until it has run for 15 s without a program")
         wait_until(lambda: connected.status().feature_level == attached.status().feature_level == LEVEL, "raised", 60)
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
     tree = old_release.sources(PREVIOUS)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
-        assert re.search(rb"this program has release 0.5.0 of replidict.*upgrade it", late.stderr), late
+        assert re.search(f"this program has release {PREVIOUS} of replidict.*upgrade it", late.stderr.decode()), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
@@ -262,19 +262,19 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
     addresses = own_addresses(2)
     serving, other = make.cluster(addresses, "0.4.0")
 
-    def install_previous(node: Process) -> None:
+    def install_0_5(node: Process) -> None:
         node.close()
-        node.tree = old_release.sources(PREVIOUS)
+        node.tree = old_release.sources("0.5.0")
         start_all([node])
 
     def connect(timeout: float) -> ReplicatedDict[str, int]:
         return ReplicatedDict.connect(addresses[0], secret=SECRET, copy=False, timeout=timeout)
 
-    install_previous(serving)
+    install_0_5(serving)
     held = "serves programs that run replidict 0.4.0"
     with ThreadPoolExecutor() as pool:
         with old_program("share", serving.path, release="0.4.0") as evaluate:
-            install_previous(other)
+            install_0_5(other)
             assert evaluate("d.increment('k')") == "1"
             with pytest.raises(ReadTimeout, match=f"copy= needs feature level 5.*{held}"):
                 connect(4)
@@ -288,13 +288,49 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
             assert d["k"] == 3 and not copy_of(d).machine.items
 
 
-def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes) -> None:
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """A cluster that both releases found together reaches the level of the older one."""
     first, second = own_addresses(2)
-    old, new = make.new(PREVIOUS, first, [second]), make.new(None, second, [first])
-    new.use_options(max_feature_level=OLDEST.level, election_timeout=5)  # so that the old node leads
+    old, new = make.new(release, first, [second]), make.new(None, second, [first])
+    new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
     start_all([old, new])
-    wait_until_raised(old, new, level=OLDEST.level)
+    wait_until_raised(old, new, level=EARLIER_LEVELS[release])
+
+
+def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
+    """That leader would ignore the hold of a peer with a higher level. So the member can still go back to 0.5.0."""
+    first, second = own_addresses(2)
+    old, new = make.new("0.6.0", first, [second]), make.new(None, second, [first])
+    new.use_options(max_feature_level=5, election_timeout=5)  # so that the old node leads
+    start_all([old, new])
+    new.do("set", "k", 1)
+    assert leader([old, new]) is old
+    assert f"{second} has max_feature_level=5" in old.status()["level_waits_for"]
+    new.close()
+    new.tree = old_release.sources("0.5.0")
+    new.use_options()
+    start_all([new])
+    assert equal_copies([old, new]) == {"k": 1}
+
+
+def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> None:
+    """Without the limit, the cluster goes to level 6, and new programs can use all that the old node has."""
+    first, second = own_addresses(2)
+    old, new = make.new("0.6.0", first, [second]), make.new(None, second, [first])
+    old.use_options(max_feature_level=5, election_timeout=5)  # so that the new node leads
+    start_all([old, new])
+    new.do("set", "k", 1)
+    with ReplicatedDict.connect(second, timeout=60) as d, pytest.raises(NotCommitted, match="max_feature_level=5"):
+        d.set_quota("cache/", 10**6)
+    old.close()
+    old.use_options()
+    start_all([old])
+    wait_until_raised(old, new, level=6)
+    with ReplicatedDict.connect(first, copy=False, timeout=60) as d:
+        d.set_quota("cache/", 10**6)
+        assert [quota.prefix for quota in d.quotas()] == ["cache/"]
+        assert sum(row.keys for row in d.usage()) == 1
 
 
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
@@ -373,12 +409,13 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
             counts[key] = int(program.communicate(timeout=120)[0])
 
 
-def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes) -> None:
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, release: str) -> None:
     """With `max_feature_level`, the way back stays open when nothing old is left. Meanwhile, connected programs of both
     releases get no error, and each of their writes is applied once."""
     make.secret = SECRET
-    addresses, previous, counts = own_addresses(3), old_release.sources(PREVIOUS), dict[str, int]()
-    nodes = make.cluster(addresses)
+    addresses, previous, counts = own_addresses(3), old_release.sources(release), dict[str, int]()
+    nodes, level = make.cluster(addresses, release), EARLIER_LEVELS[release]
 
     def roll(tree: Path, *waits: Callable[[], None], **options: int) -> None:
         for node in nodes:
@@ -391,10 +428,10 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes) ->
 
     with writers(ROOT, "new", addresses, counts) as new:
         with writers(previous, "before", addresses, counts) as old:
-            roll(ROOT, old, new, max_feature_level=OLDEST.level)
+            roll(ROOT, old, new, max_feature_level=level)
         for node in nodes:
             new()
-            assert f"has max_feature_level={OLDEST.level}" in node.status()["level_waits_for"]
+            assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
         with writers(previous, "after", addresses, counts) as old:
             roll(previous, old, new)
             roll(ROOT, old, new)
@@ -405,9 +442,10 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes) ->
 
 
 @pytest.mark.parametrize("how", ["founded", "restored", "restored from its history", "recovered"])
-def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, tmp_path: Path, how: str) -> None:
-    """With `max_feature_level`, the previous release opens what this one has founded, restored or recovered."""
-    node, options = make.new(PREVIOUS), Options(max_feature_level=OLDEST.level)
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
+    """With `max_feature_level`, an earlier release opens what this one has founded, restored or recovered."""
+    node, options = make.new(release), Options(max_feature_level=EARLIER_LEVELS[release])
     first = tmp_path / "first" if "restored" in how else node.path
     with ReplicatedDict(first, options=options) as d:
         d.set("large", "x" * 100_000, ttl=3600)
@@ -419,6 +457,7 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, tmp_path: Path, how:
             found.recover(None)
     with ReplicatedDict(node.path, options=options) as d:
         d["k"] = 1
+        assert d.status().feature_level == EARLIER_LEVELS[release]
     assert node.start().snapshot() == {"large": "x" * 100_000, "k": 1}
 
 
@@ -462,18 +501,19 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
     )  # fmt: skip
 
 
-def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> None:
+@pytest.mark.parametrize("release", old_release.PEERS)
+def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them."""
-    nodes = make.cluster(own_addresses(2))
+    nodes = make.cluster(own_addresses(2), release)
     upgrade(nodes[1], kill=False)
-    for tree in (ROOT, old_release.sources(PREVIOUS)):
+    for tree in (ROOT, old_release.sources(release)):
         for node in nodes:
             lines = [
                 command(tree, node, *arguments)
                 for arguments in (["status"], ["members"], ["set", "k", "v", "--ttl", "900"], ["get", "k"])
             ]
             assert [each.returncode for each in lines] == [0] * 4, lines
-            assert f"level {LEVEL - 1}" in lines[0].stdout and PREVIOUS in lines[1].stdout
+            assert f"level {EARLIER_LEVELS[release]}" in lines[0].stdout and release in lines[1].stdout
             assert str(nodes[0].address) in lines[1].stdout and str(nodes[1].address) in lines[1].stdout
             assert nodes[1].do("ttl", "k") > 800
     old, new = (command(ROOT, node, "set", "k", "fenced", "--fence", "job:1") for node in nodes)
@@ -482,12 +522,12 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
 def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
-    """A node from before the previous release can't join, its command can't read the status, and both are told why."""
+    """A node from before 0.5.0 can't join, its command can't read the status, and both are told why."""
     (here, there) = own_addresses(2)
     node, old = make.new(None, here), make.new(release, there)
     old.join(here)
     start_all([node])
-    told = f"runs replidict {release}, .* talks to {PREVIOUS} and later: upgrade it"
+    told = f"runs replidict {release}, .* talks to {OLDEST.version} and later: upgrade it"
     with pytest.raises(Refused, match=told):
         old.start()
     assert re.search(told, command(old.tree, node, "status").stderr)

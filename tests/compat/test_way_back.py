@@ -1,4 +1,4 @@
-"""Nothing but the operator closes the way back to the previous release."""
+"""Nothing but the operator closes the way back to an earlier release."""
 
 import datetime as dt
 import sys
@@ -40,6 +40,7 @@ def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
     """That holds for the last revision before it, and for a time."""
     moment = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1)  # times are kept to the second
     wait_until(lambda: dt.datetime.now(dt.UTC) > moment, "the moment has passed")
+    ReplicatedDict(path, options=Options(max_feature_level=6)).close()  # it rises in two steps
     with ReplicatedDict(path) as d:
         d["k"] = 3
     for number, (at, level) in enumerate({2: OLDEST.level, moment: OLDEST.level, 3: LEVEL}.items()):
@@ -65,6 +66,19 @@ def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch)
         ReplicatedDict(path, share=True, options=HELD, timeout=60).close()
     ReplicatedDict(path, share=True, timeout=60).close()
     assert level_of(path) == OLDEST.level
+
+
+@SHARES
+def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
+    """The wait for the programs of 0.5.0 runs out between two runs, although level 7 is held."""
+    monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    with monkeypatch.context() as two_hours_ago:
+        two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
+        ReplicatedDict(path, share=True, options=Options(max_feature_level=6), timeout=60).close()
+    assert level_of(path) == 5
+    ReplicatedDict(path, share=True, timeout=60).close()
+    assert level_of(path) == 6
 
 
 def test_a_url_can_hold_the_level(tmp_path):

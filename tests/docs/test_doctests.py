@@ -28,6 +28,7 @@ from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
 from replidict.aio import async_dict, leadership, leases, locks, queues, watch
 from replidict.api import public
+from tests.compat import old_release
 from tests.support.pages import LOOPBACK
 
 CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
@@ -104,6 +105,10 @@ def examples(modules: Iterable[str]) -> list[doctest.DocTest]:
 def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring prints what it shows. It runs with an empty dict `d` and free addresses."""
     monkeypatch.chdir(tmp_path)
+    run_example(example)
+
+
+def run_example(example: doctest.DocTest) -> None:
     named = sorted({address for each in example.examples for address in LOOPBACK.findall(each.source)})
     free = dict(zip(named, sorted(free_addresses(len(named))), strict=True))
     for each in example.examples:
@@ -209,7 +214,10 @@ AIO_EXAMPLES = examples(info.name for info in pkgutil.iter_modules(aio.__path__,
 def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring of `replidict.aio` prints what it shows. It runs with an empty dict `a`."""
     monkeypatch.chdir(tmp_path)
+    run_example_with_await(example)
 
+
+def run_example_with_await(example: doctest.DocTest) -> None:
     async def run() -> None:
         async with aio.open("d") as a:
             names = {"a": a, "replidict": replidict}
@@ -222,6 +230,23 @@ def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, mo
                 assert output.getvalue() == each.want, each.source
 
     asyncio.run(run())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("folder", "run"), [("api", run_example), ("aio", run_example_with_await)])
+def test_the_examples_of_the_previous_release_still_run(folder, run, tmp_path_factory, monkeypatch) -> None:
+    """People have copied them into their programs."""
+    found = [
+        doctest.DocTestParser().get_doctest(text, {}, node.name, str(path), node.lineno)
+        for path in sorted(old_release.sources(old_release.PREVIOUS).glob(f"replidict/{folder}/*.py"))
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        if ">>>" in (text := ast.get_docstring(node) or "")
+    ]
+    assert len(found) > 7
+    for example in found:
+        monkeypatch.chdir(tmp_path_factory.mktemp(example.name))
+        run(example)
 
 
 def test_the_examples_with_await_are_found() -> None:

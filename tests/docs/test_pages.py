@@ -19,6 +19,7 @@ import replidict
 from examples.demo import free_addresses
 from replidict import Options
 from replidict.contrib.opened import close_all
+from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.pages import python_blocks
 
@@ -47,7 +48,19 @@ def programs(text: str) -> list[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
-    monkeypatch.chdir(tmp_path)
+    run_page(page, tmp_path, monkeypatch)
+
+
+def test_the_pages_of_the_previous_release_still_run(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """People have copied these examples into their programs."""
+    pages = sorted(old_release.sources(old_release.PREVIOUS).rglob("*.md"))
+    assert len(pages) > 30
+    for page in pages:
+        run_page(page, tmp_path_factory.mktemp(page.stem), monkeypatch)
+
+
+def run_page(page: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(folder)
     logger = logging.getLogger("replidict")  # a page may configure it
     monkeypatch.setattr(logger, "handlers", [*logger.handlers])
     level = logger.level

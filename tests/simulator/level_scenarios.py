@@ -125,8 +125,8 @@ def _wait(cluster: Cluster, seconds: float) -> None:
     cluster.loop.run_until(cluster.loop.now + seconds)
 
 
-def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
-    """Connect a program of the previous release, which must never be sent away."""
+def _old_program(listeners: Listeners, machine: Machine, version: str = OLDEST.version) -> SimulatedEnd:
+    """Connect a program of an earlier release, which must never be sent away."""
 
     def on_message(body: bytearray) -> None:
         if isinstance(message := msg.decode_to_connected(body), msg.AttachRefused):
@@ -137,7 +137,7 @@ def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
     end.listen(on_message, lambda: None)
     listeners.connect(end, machine.address, rng)
     until(listeners.world, end.is_open, "the handshake is over")
-    end.send(msg.encode(msg.Connect(msg.VERSION, OLDEST.version, "", 0, False, 0.0)))
+    end.send(msg.encode(msg.Connect(msg.VERSION, version, "", 0, False, 0.0)))
     return end
 
 
@@ -150,7 +150,8 @@ def _rises_without(cluster: Cluster, program: SimulatedEnd) -> None:
 
 
 def an_old_program_stays(cluster: Cluster) -> None:
-    """The level waits for a program that a follower serves, and every member says so."""
+    """The level waits for a program that a follower serves, and every member says so. It then rises as far as the
+    remaining programs allow."""
     listeners = Listeners(cluster)
     _, second, third = _about_to_rise(cluster)
     _wait(cluster, 1)
@@ -161,7 +162,10 @@ def an_old_program_stays(cluster: Cluster) -> None:
         assert machine.node is not None
         if f"{second.address} serves programs" not in (said := str(machine.node.status().level_waits_for)):
             raise Violation("levels", f"{machine.address} says that the level waits for {said}")
-    _rises_without(cluster, program)
+    newer = _old_program(listeners, second, "0.6.0")
+    program.close()
+    until(cluster, lambda: second.node.machine.level == 6, "raised to 6", PROGRAMS_WAIT + 1)
+    _rises_without(cluster, newer)
 
 
 def an_old_program_is_between_two_nodes(cluster: Cluster) -> None:

@@ -20,7 +20,7 @@ from unittest import mock
 from replidict.machine import commands as cmd
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.machine import Machine
-from replidict.version import LEVEL, OLDEST, THIS
+from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, THIS, Release
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import disk_of
 
@@ -28,9 +28,12 @@ ADDED = cmd.SetDefault
 """The operation that counts as new in the current level (rule 4)."""
 
 
-def _is_old(machine: Machine) -> bool:
-    """Whether the older release can read the machine's disk."""
-    return level_of(disk_of(machine).format) <= OLDEST.level
+OLDER = [Release(level, version) for version, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
+
+
+def _can_read(release: Release, machine: Machine) -> bool:
+    """Whether a release can read the machine's disk."""
+    return level_of(disk_of(machine).format) <= release.level
 
 
 class Upgrades:
@@ -55,12 +58,12 @@ class Upgrades:
         """Draw the first release of each machine. Must be called before the machines are started."""
         if self.mixed:
             for machine in self._cluster.machines.values():
-                machine.release = self._rng.choice((OLDEST, OLDEST, THIS))
+                machine.release = self._rng.choice((*OLDER, THIS))
             self._cluster.on_machine.append(self._new_machine)
             self._next()
 
     def _new_machine(self, machine: Machine) -> None:
-        if not self._stopped and all(map(_is_old, self._cluster.machines.values())):
+        if not self._stopped and all(_can_read(OLDEST, each) for each in self._cluster.machines.values()):
             machine.release = self._rng.choice((OLDEST, THIS))
 
     def _next(self) -> None:
@@ -70,12 +73,12 @@ class Upgrades:
         if self._stopped:
             return
         machine = self._rng.choice(list(self._cluster.machines.values()))
-        if machine.release is OLDEST:
+        if machine.release is not THIS:
             self._install(machine)
         elif self._rng.random() < self._downgrades and not machine.paused:
             machine.close()
-            if _is_old(machine):
-                machine.release = OLDEST
+            if readers := [release for release in OLDER if _can_read(release, machine)]:
+                machine.release = readers[0]
                 self._cluster.trace.note("upgrades", "downgrade", machine.address)
             if not (machine.removed or machine.diskless):
                 machine.start()
@@ -97,5 +100,5 @@ class Upgrades:
         """Upgrade all machines that still run the older release."""
         self._stopped = True
         for machine in self._cluster.machines.values():
-            if machine.release is OLDEST:
+            if machine.release is not THIS:
                 self._install(machine)

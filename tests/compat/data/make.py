@@ -7,7 +7,8 @@ root:
 `closed` is the directory of a node that was closed, with an automatic snapshot in it. `killed` is that of a node that
 was killed; its log has entries that its tables lack. `member` is that of a member of a cluster of three. `backup` is a
 backup. From 0.4.0 on, `export` is an export of that cluster, and `codec` is the directory of a program with a custom
-codec. From 0.5.0 on, `archive` is what `archive=` has uploaded.
+codec. From 0.5.0 on, `archive` is what `archive=` has uploaded. From 0.6.0 on, all have quotas and a Celery
+backlog.
 
 `expected.json` has what the release itself found in each: keys, values and revisions, in order.
 """
@@ -25,6 +26,8 @@ import tarfile
 import tempfile
 import time
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -34,6 +37,7 @@ import replidict
 HERE = Path(__file__).parent / replidict.__version__
 IS_FROM_0_4 = hasattr(replidict.ReplicatedDict, "connect")
 IS_FROM_0_5 = hasattr(replidict, "Archive")
+IS_FROM_0_6 = hasattr(replidict, "Quota")
 ADDRESSES = [f"127.83.17.5:{port}" for port in (20000, 20001, 20002)]
 
 
@@ -94,6 +98,33 @@ def fill(d: Any) -> None:
         d.sub("users/", type=User)["ann"] = ANN
     if IS_FROM_0_5:
         d.create_token("web", read="flags/", write="web/")
+    if IS_FROM_0_6:
+        d.set_quota("cache/", 5000, evict=True)
+        d.set_quota("orders/", 5000)
+        for number in range(10):
+            d[f"cache/{number}"] = "x" * 1000
+        with celery_app(d) as app:
+            app.send_task("add", (1, 2), task_id="plain", priority=5)
+            app.send_task("add", (3, 4), task_id="urgent", priority=0)
+            app.send_task("add", (5, 6), task_id="mail", queue="mail")
+            app.backend.store_result("finished", 42, "SUCCESS")
+
+
+@contextmanager
+def celery_app(d: Any) -> Iterator[Any]:
+    """Yield a Celery application that has this node as its broker and backend."""
+    from celery import Celery
+    from kombu import pools
+
+    from replidict.api.internals import let_attach
+    from replidict.contrib.opened import close_all
+
+    let_attach(d)
+    url = f"replidict://{d._core.runner.path}?timeout=60"
+    with Celery(broker=url, backend=url, set_as_current=False, result_expires=None) as app:
+        yield app
+    pools.reset()
+    close_all()
 
 
 def held(d: Any) -> list[list[Any]]:
