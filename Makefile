@@ -6,8 +6,10 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 BYTECODE := $(VENV)/.bytecode
-PIP := $(BIN)/python -m pip install --quiet --no-compile
-PYTEST := $(BIN)/python -m pytest --durations=10
+LOCK := constraints.txt
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint $(LOCK)
+EDITABLE := --build-constraint $(LOCK) --editable
+PYTEST := $(BIN)/python -m pytest --durations=10 -rfEs
 # Each worker takes whole files, in the order that tests/conftest.py gives them.
 BY_FILE := --dist=loadfile --no-loadscope-reorder
 
@@ -20,16 +22,17 @@ unexport PYTHONDONTWRITEBYTECODE
 # Which folder imports which, and the like: `make lint` checks that.
 STRUCTURE := tests/test_architecture.py
 
-.PHONY: demo test test-real test-simulated test-slow lint types simulate docs release foreign-suites windows clean
+# What `make test-quick` runs: the state machine, Raft, the storage and the dict.
+CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
+	tests/node/test_cluster.py tests/api/test_dict.py tests/aio/test_async_dict.py
 
-demo: $(VENV)/.demo
+.PHONY: demo test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean
+
+demo: $(VENV)/.package
 	$(BIN)/python -m examples.demo
 
-# The demo needs nothing but the package itself.
-$(VENV)/.demo: pyproject.toml
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
-	touch $@
+test-quick: $(VENV)/.smoke
+	$(PYTEST) --numprocesses=3 $(BY_FILE) -m "not slow" $(CORE)
 
 # Types come first, because some tests run mypy, too, and use its cache.
 test: $(READY)
@@ -80,10 +83,26 @@ windows: $(READY)
 release: $(VENV)/.group-release
 	$(BIN)/python -m tools.release
 
-$(READY): pyproject.toml
+# Run this after a change of the dependencies. It keeps the other versions, unless you add UPGRADE=--upgrade.
+lock:
 	$(PYTHON) -m venv $(VENV)
-	$(PIP) --upgrade pip
-	$(PIP) --group dev --editable '.[serve,archive,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
+	$(PIP) uv
+	$(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --all-extras $(UPGRADE) \
+		$(addprefix --group=,dev smoke docs release install) \
+		--no-annotate --custom-compile-command 'make lock' --output-file $(LOCK)
+
+$(VENV)/.package: pyproject.toml $(LOCK)
+	$(PYTHON) -m venv $(VENV)
+	$(PIP) pip
+	$(PIP) $(EDITABLE) .
+	touch $@
+
+$(VENV)/.smoke: $(VENV)/.package
+	$(PIP) --group smoke
+	touch $@
+
+$(READY): $(VENV)/.package
+	$(PIP) --group dev $(EDITABLE) '.[serve,archive,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
 	touch $@
 
 $(VENV)/.group-%: $(READY)
