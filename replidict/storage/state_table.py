@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -152,7 +153,10 @@ STEP_BYTES = 256 * 1024
 """The approximate size of a small step, in bytes."""
 
 LARGE_STEP_BYTES = 1024 * 1024
-"""The approximate size of a large step. The node can't send heartbeats while SQLite commits it."""
+"""The approximate size of a large step, in bytes."""
+
+MAX_STEP_BYTES = 4 * 1024 * 1024
+"""No step is larger, unless a single batch of entries is. The node can't send heartbeats while SQLite commits."""
 
 WHOLE_BYTES = 4 * 1024 * 1024
 """One step writes all buffered changes if the table has at most this many bytes and at most `GATHER_ROWS` rows."""
@@ -246,7 +250,7 @@ class StateTable:
 
     def write_small_step(self) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
-        back within its limits. Returns the tables' new `Applied`."""
+        back within its limits, if `MAX_STEP_BYTES` allows that. Returns the tables' new `Applied`."""
         return self._move(self._rows - self._enough, self.bytes_behind - GATHER_BYTES, digested=False)
 
     def write_large_step(self) -> schema.Applied:
@@ -255,17 +259,12 @@ class StateTable:
 
     def _move(self, least_rows: int, least_bytes: int, *, digested: bool) -> schema.Applied:
         """Write the oldest changes: enough of them to reach both `least_rows` rows and `least_bytes` bytes, or all
-        changes if there are fewer.
+        changes if there are fewer, but no more than `MAX_STEP_BYTES`.
 
         If `digested` is True, this also computes the digest of the state, which takes a moment. The digest is empty if
         the state machine is already ahead of the entries written here.
         """
-        keys = self._gathered[-1][1].keys
-        # Estimate the table's size from the average size of the changed rows.
-        whole = keys <= GATHER_ROWS and keys * self.bytes_behind <= WHOLE_BYTES * self._rows
-        if digested and self.bytes_behind > WHOLE_BYTES:  # many small rewrites can hide large values from the estimate
-            whole = False
-        count, pages = (len(self._gathered), 0) if whole else self._plan_step(least_rows, least_bytes)
+        count, pages = (len(self._gathered), 0) if self._is_small() else self._plan_step(least_rows, least_bytes)
         terms, taken, rows = zip(*islice(self._gathered, count), strict=True)
         changes = Changes()
         changes.absorb(*taken)
@@ -278,13 +277,28 @@ class StateTable:
             changes.digest() if digested else b"", changes.system_row_count,
         )  # fmt: skip
 
+    def _is_small(self) -> bool:
+        """Whether the table is so small that one step should write all buffered changes."""
+        keys = self._gathered[-1][1].keys
+        # Estimate the table's size from the average size of the changed rows.
+        if keys > GATHER_ROWS or keys * self.bytes_behind > WHOLE_BYTES * self._rows:
+            return False
+        if self.bytes_behind <= MAX_STEP_BYTES:
+            return True
+        # Many small rewrites can hide larger rows from that estimate, so measure what the step would write.
+        rows = list(chain.from_iterable(changes.rows for changes in self.gathered))
+        last = dict(zip(map(attrgetter("position"), rows), rows, strict=True))
+        size = sum(len(row.key) + len(row.value) for row in paced(last.values()) if row.value is not None)
+        return size <= MAX_STEP_BYTES
+
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
         """Return how many elements of `_gathered` a step in a large table takes, and how many pages that changes."""
         pages: set[int] = set()
         count = rows = size = 0
         for _, changes, more_rows in self._gathered:
             fits = len(pages) < STEP_PAGES and size + changes.bytes <= STEP_BYTES
-            if not fits and count and rows >= least_rows and size >= least_bytes:
+            is_enough = not fits and rows >= least_rows and size >= least_bytes
+            if count and (is_enough or size + changes.bytes > MAX_STEP_BYTES):
                 break
             count += 1
             rows += more_rows

@@ -336,15 +336,21 @@ class Store:
         """
         # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
-            self.space.unmeasured -= COMMIT_BYTES
-            with self._write():
-                with self._transaction():
-                    self._move_on(self.table.write_small_step())
-                    self._compact()
-                self.table.written()
-            self.finish_edits()
-            if self.table.pages_changed >= CHECKPOINT_PAGES:
-                self.checkpoint()
+            self._step_table()
+            while self.table.bytes_behind > state_table.GATHER_BYTES:
+                keep_alive()
+                self._step_table()
+
+    def _step_table(self) -> None:
+        self.space.unmeasured -= COMMIT_BYTES
+        with self._write():
+            with self._transaction():
+                self._move_on(self.table.write_small_step())
+                self._compact()
+            self.table.written()
+        self.finish_edits()
+        if self.table.pages_changed >= CHECKPOINT_PAGES:
+            self.checkpoint()
 
     def _count_cut(self) -> None:
         self._vote = msgspec.structs.replace(self._vote, cuts=self._vote.cuts + 1)
