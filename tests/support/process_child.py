@@ -4,8 +4,7 @@
     python -m tests.support.process_child network PAIRS
 
 They read requests from standard input and write answers to standard output, as lines of JSON, and exit when the input
-ends. A test can have a node killed at a chosen step of writing its file (`Scissors`). The node also records how much of
-its write-ahead log is synced (`Synced`), so that a test can remove the rest.
+ends. A test can have a node killed at a chosen step of writing its file (`Scissors`).
 """
 
 from __future__ import annotations
@@ -15,24 +14,20 @@ import json
 import os
 import re
 import sqlite3
-import struct
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 from replidict import Options, ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.node import feature_level
-from replidict.runtime.operating_system import write_at
 from replidict.security import split_address
 from replidict.server.node_runner import NodeRunner
-from replidict.storage.directory import FILE_NAME
 from replidict.version import LEVEL
 from tests.support.internals import copy_of, runner_of
 
@@ -68,49 +63,12 @@ class Scissors:
 scissors = Scissors()
 
 
-class Synced:
-    """Records in the file `synced` how long the write-ahead log was when the last commit returned."""
-
-    def __init__(self) -> None:
-        self._directory: Path | None = None
-        self._file = -1
-        self._salts = b""
-        self._frames = 0
-
-    def watch(self, directory: str) -> None:
-        """Record the commits to this directory's file from now on."""
-        self._directory = Path(directory)
-
-    def note(self) -> None:
-        """Called when a commit has returned."""
-        if self._directory is None or not (self._directory / f"{FILE_NAME}-wal").exists():
-            return
-        with (self._directory / f"{FILE_NAME}-wal").open("rb") as wal:
-            header = wal.read(32)
-            if header[16:24] != self._salts:
-                self._salts, self._frames = header[16:24], 0
-            (page_bytes,) = struct.unpack_from(">I", header, 8)
-            while True:
-                wal.seek(32 + self._frames * (24 + page_bytes))
-                if wal.read(24)[8:16] != self._salts:
-                    break
-                self._frames += 1
-        if self._file < 0:
-            self._file = os.open(self._directory / "synced", os.O_WRONLY | os.O_CREAT)
-        write_at(self._file, self._salts + struct.pack("<2I", self._frames, page_bytes), 0)
-
-
-synced = Synced()
-
-
 class CuttingConnection(sqlite3.Connection):
-    """A connection that reports its statements to `scissors`, and its commits to `synced`."""
+    """A connection that reports its statements to `scissors`."""
 
     def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
         scissors.at(sql)
         cursor = super().execute(sql, *args)
-        if sql == "COMMIT" or (sql.startswith("INSERT") and not self.in_transaction):
-            synced.note()
         scissors.at(sql, after=True)
         return cursor
 
@@ -177,7 +135,6 @@ def run_node(config: dict[str, Any]) -> None:
     if "programs_wait" in config:
         feature_level.PROGRAMS_WAIT = config["programs_wait"]
     _watch_files()
-    synced.watch(config["path"])
     if config["cut"]:
         scissors.arm(config["cut"])
     lines = _Lines()
