@@ -3,8 +3,8 @@
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
 NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers,
-connected, crowd, deploy, full, soak. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a
-promise was broken; `violations` in the summary says which one, and how.
+connected, crowd, deploy, full, power, soak. Prints each fault, and at the end a summary as JSON. The exit status is 1
+if a promise was broken; `violations` in the summary says which one, and how.
 """
 
 from __future__ import annotations
@@ -63,6 +63,14 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--memory", 400, "MiB for each member"),
         ("--limit", "RLIMIT_DATA", "or RLIMIT_AS"),
         ("--rounds", 2, "how often the full dict is overwritten"),
+    ],
+    "power": [
+        SEED,
+        ("--cuts", 200, None),
+        ("--only", "", "these stories, as `single,join`"),
+        ("--where", "", "cut only where the description matches this pattern, as `large sync`"),
+        ("--durability", "fsync", "with `process`, writes must get lost"),
+        ("--keep", "", "an empty directory for the disks of the cuts that fail"),
     ],
     "soak": [("--seconds", 600.0, None), ("--pause", 1.0, "seconds between two rounds of calls")],
     "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],

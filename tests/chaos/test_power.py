@@ -1,0 +1,79 @@
+"""A few dozen power cuts, and the controls that show that they would notice a loss."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.chaos.power import run
+from tests.chaos.power.disk import ROOT, Cut, Disk, Inode, Link, Sync, Write
+from tests.chaos.power.file_system import CannotMount
+from tests.chaos.power.ledger import Acknowledged, Ledger, Tried, checksum
+from tests.chaos.power.stories import STORIES
+
+FILE = Inode(2, is_directory=False)
+
+
+def run_or_skip(root: Path, **arguments: Any) -> dict[str, Any]:
+    try:
+        return run(root, seed=1, **arguments)
+    except CannotMount as error:
+        pytest.skip(str(error))
+
+
+@pytest.mark.slow
+def test_a_short_run(tmp_path: Path) -> None:
+    """After a cut in any story, the nodes start and have every acknowledged write (guarantee: Durable)."""
+    found = run_or_skip(tmp_path, cuts=42)
+    assert found["violations"] == []
+    assert found["cuts"].keys() == STORIES.keys()
+
+
+@pytest.mark.slow
+def test_unsynced_writes_are_lost(tmp_path: Path) -> None:
+    """The control: a node that doesn't sync its commits loses acknowledged writes, and the test reports that."""
+    found = run_or_skip(tmp_path, cuts=6, only="single", where="small writes, after an ack", durability="process")
+    assert any("has lost acknowledged writes" in violation for violation in found["violations"])
+
+
+def test_a_name_needs_a_sync_of_its_own(tmp_path: Path) -> None:
+    """A synced file can vanish until its directory is synced too."""
+    disk = Disk()
+    cut = Cut(share=0, sector_bytes=512, seed=0)
+    for operation in (Link(ROOT, "/f", "f", FILE), Write(FILE, "/f", 0, b"data"), Sync(FILE, "/f")):
+        disk.apply(operation)
+    disk.save(cut, tmp_path / "before")
+    disk.apply(Sync(ROOT, "/"))
+    disk.save(cut, tmp_path / "after")
+    assert not (tmp_path / "before" / "f").exists()
+    assert (tmp_path / "after" / "f").read_bytes() == b"data"
+
+
+def test_a_write_is_torn_between_sectors(tmp_path: Path) -> None:
+    """Of an unsynced write to two sectors, the disk may have neither, either or both."""
+    disk = Disk()
+    for operation in (Write(FILE, "/f", 0, b"o" * 1024), Sync(FILE, "/f"), Write(FILE, "/f", 510, b"NNNN")):
+        disk.apply(operation)
+    found = set()
+    for seed in range(50):
+        disk.save(Cut(share=0.5, sector_bytes=512, seed=seed), tmp_path / "f", FILE)
+        found.add((tmp_path / "f").read_bytes()[510:514])
+    assert found == {b"oooo", b"NNoo", b"ooNN", b"NNNN"}
+
+
+@pytest.mark.parametrize(
+    ("content", "violation"), [({}, "has lost"), ({"k": b"old"}, "has lost"), ({"k": b"other"}, "nobody wrote")]
+)
+def test_the_ledger_notices_wrong_values(content: dict[str, bytes], violation: str) -> None:
+    """Only the last acknowledged value and later ones pass."""
+    ledger = Ledger()
+    for value in (b"old", b"acknowledged"):
+        ledger.apply(Tried("k", checksum(value)))
+        ledger.apply(Acknowledged("k"))
+    ledger.apply(Tried("k", checksum(b"in flight")))
+    ledger.check("a node", {"k": b"acknowledged"})
+    ledger.check("a node", {"k": b"in flight"})
+    with pytest.raises(AssertionError, match=violation):
+        ledger.check("a node", content)
