@@ -220,6 +220,8 @@ class Proposals:
         """Whether this process has an access token, so that its node limits the work in a batch."""
         self.out_of_memory: str | None = None
         """The message of `DictFull` while the node has no memory for more values (rule 6)."""
+        self.largest_write = 0
+        """The size of the largest write that is accepted despite `out_of_memory`."""
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
@@ -436,12 +438,13 @@ class Proposals:
             except BaseException:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
-            if (not room or self.out_of_memory) and any(write.operation.stored_values() for write in writes):
+            largest = self.largest_write if room else 0
+            if (not room or self.out_of_memory) and any(_stores_more(write, largest) for write in writes):
                 if self._waits_for_room(writes[0]):
-                    ahead = self._before_first_value(writes)
+                    ahead = self._before_first_value(writes, largest)
                     self._put_back(writes[len(ahead) :])
                     return self._begin_batch(ahead) if ahead else None
-                writes = self._without_values(writes)
+                writes = self._without_values(writes, largest)
         return self._begin_batch(writes)
 
     def _waits_for_room(self, write: Write) -> bool:
@@ -451,9 +454,9 @@ class Proposals:
         return forwarding.frees_room or self._consensus.clock() < write.since + seconds
 
     @staticmethod
-    def _before_first_value(writes: list[Write]) -> list[Write]:
+    def _before_first_value(writes: list[Write], largest: int) -> list[Write]:
         """Return the writes that need not wait for room, such as the renewal of a lease."""
-        first = next(number for number, write in enumerate(writes) if write.operation.stored_values())
+        first = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
         return writes[: first - (writes[first].before is not None)]
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
@@ -517,11 +520,11 @@ class Proposals:
                 write.sent = False
                 self._queue.appendleft(write)
 
-    def _without_values(self, writes: list[Write]) -> list[Write]:
-        """Refuse writes that store a value, and return the others (rule 6)."""
+    def _without_values(self, writes: list[Write], largest: int) -> list[Write]:
+        """Refuse writes that store a value and exceed `largest` bytes, and return the others (rule 6)."""
         others = []
         for write in writes:
-            if write.operation.stored_values():
+            if _stores_more(write, largest):
                 self._refuse(
                     [write], DictFull(self.out_of_memory) if self.out_of_memory else DiskFull(self._disk_full())
                 )
@@ -596,7 +599,7 @@ class Proposals:
                 # the operations that store values are missing (see `AttachedProcesses`), or the batch was too large,
                 # and all of them are missing (see `Forwarding`).
                 if results or not self._consensus.forwarding.has_room(self._options.max_frame_bytes):
-                    batch.writes = self._without_values(batch.writes)
+                    batch.writes = self._without_values(batch.writes, largest=0)
                 if len(results) < len(batch.writes):
                     self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
                     return
@@ -658,3 +661,8 @@ class Proposals:
         for batch in self._in_flight.values():
             self._refuse(batch.writes, unknown)
         self._in_flight.clear()
+
+
+def _stores_more(write: Write, largest: int) -> bool:
+    """Whether a write stores a value, and is larger than `largest` bytes."""
+    return write.size > largest and bool(write.operation.stored_values())

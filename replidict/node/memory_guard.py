@@ -4,11 +4,14 @@ That happens if the heap is fragmented, or if the program around the node needs 
 
 Rules:
 
-1. With less than two margins left, the node shrinks its watch history and its cache of the log, and warns.
-2. With less than one, it refuses the values of its own callers, including attached and connected programs. It still
-   applies the log, and the cluster's limit stays as it is. Otherwise one leaking program would stop all others.
-3. Freed memory often stays in the process. So once the dict has shrunk, values are accepted again for as long as they
-   fit into that memory, which shows in the process not growing much further.
+1. With less than two margins left, the node shrinks its watch history and its buffers for the disk, and warns.
+2. With less than one, it refuses the large writes of its own callers, including attached and connected programs. The
+   less is left, the smaller a write must be. So the values that make the process grow are stopped first, and smaller
+   ones go on. The node still applies the log, and the cluster's limit stays as it is. Otherwise one leaking program
+   would stop all others.
+3. Freed memory often stays in the process, so the node asks for its release before it refuses anything. That doesn't
+   reach all of it. So once the dict has shrunk, all values are accepted for as long as they fit into the freed memory,
+   which shows in the process not growing much further.
 4. The more memory is left, the less often it is measured.
 """
 
@@ -19,6 +22,7 @@ from math import inf
 
 from replidict.options import MiB
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.memory import release_freed_memory
 
 logger = Logger(__name__)
 
@@ -27,6 +31,12 @@ MARGIN_SHARE, LARGEST_MARGIN = 1 / 8, 64 * MiB
 
 SMALL_HISTORY, SMALL_LOG = 8 * MiB, MiB
 """The sizes of the caches while memory is short (rule 1)."""
+
+DOUBLINGS, SMALLEST_WRITE = 24, 512
+"""For rule 2: how often the size of the largest write doubles within the margin, and below which size none is left."""
+
+RELEASE_EVERY = 0.25
+"""The shortest time between two releases of freed memory, in seconds."""
 
 SHRUNK, FURTHER, LEAST = 0.95, 1 / 8, 1 / 4
 """For rule 3: the share of its size to which the dict must shrink, the share of the remaining memory that the process
@@ -43,19 +53,21 @@ class MemoryGuard:
         """`measure` returns how many of the process's `memory` bytes are left, or None if that is unknown."""
         self._name, self._memory, self._measure = name, memory, measure
         self._margin = self._least_left = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
-        self._due = -inf
-        self._refused_size = 0
+        self._due = self._release_due = -inf
+        self._peak = 0  # the largest size of the dict since its shrinking last lifted a refusal
         self.is_short = False
         """Whether the caches must be small (rule 1)."""
         self.refusal: str | None = None
         """The message of `DictFull` while values are refused (rule 2)."""
+        self.largest_write = 0
+        """The size of the largest write that is accepted despite `refusal`, in bytes."""
 
     def step(self, now: float, dict_bytes: int) -> None:
-        """Measure the memory if that is due, and update `is_short` and `refusal`."""
-        has_shrunk = self.refusal is not None and dict_bytes < SHRUNK * self._refused_size
-        if now < self._due and not has_shrunk:
+        """Measure the memory if that is due, and update the public attributes."""
+        self._peak = max(self._peak, dict_bytes)
+        if now < self._due:
             return
-        left, (shortest, longest) = self._measure(), PAUSES
+        left, (shortest, longest) = self._left(now), PAUSES
         if left is None:
             self._due = now + longest
             return
@@ -68,17 +80,33 @@ class MemoryGuard:
         if left > (1 + FURTHER) * self._margin:
             self._least_left = self._margin
             self.refusal = None
-        elif has_shrunk and left >= LEAST * self._margin:
-            self._least_left = max((1 - FURTHER) * left, LEAST * self._margin)
-            self.refusal = None
-        elif left < self._least_left and self.refusal is None:
+        elif left < self._least_left or self.refusal is not None:
+            if dict_bytes < SHRUNK * self._peak and left >= LEAST * self._margin:
+                self._least_left = max((1 - FURTHER) * left, LEAST * self._margin)
+                self._peak = dict_bytes
+                self.refusal = None
+            else:
+                self._refuse(left, dict_bytes)
+
+    def _left(self, now: float) -> int | None:
+        """Return how much memory is left, after releasing freed memory if that is needed (rule 3)."""
+        left = self._measure()
+        if left is None or left > (1 + FURTHER) * self._margin or now < self._release_due:
+            return left
+        self._release_due = now + RELEASE_EVERY
+        release_freed_memory()
+        return self._measure()
+
+    def _refuse(self, left: int, dict_bytes: int) -> None:
+        largest = 1 << int(DOUBLINGS * max(left, 0) / self._margin)
+        self.largest_write = largest if largest >= SMALLEST_WRITE else 0
+        if self.refusal is None:
             why = (
-                f"{self._describe(left, dict_bytes)}. Delete keys, give the process more memory, or restart it to free "
-                "memory that is fragmented or leaked"
+                f"{self._describe(left, dict_bytes)}. Delete keys, lower the quotas of caches, give the process more "
+                "memory, or restart it to free memory that is fragmented or leaked"
             )
-            self._refused_size = dict_bytes
             self.refusal = f"this write was not applied, because {why}"
-            logger.warning("values are refused with DictFull, because %s", why)
+            logger.warning("values are refused with DictFull, beginning with the largest, because %s", why)
 
     def _describe(self, left: int, dict_bytes: int) -> str:
         return (

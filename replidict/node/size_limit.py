@@ -78,6 +78,7 @@ class LimitKeeper:
         self._refusals = 0
         self._proposals = proposals
         self._log_bytes = engine.log.most_memory
+        self._table_bytes = engine.state.store.table.most_bytes
         name = "this node" if engine.address == NO_NETWORK else f"the node {engine.address}"
         self._guard = MemoryGuard(name, memory or 0, memory_left)
 
@@ -119,6 +120,8 @@ class LimitKeeper:
         guard.step(engine.clock(), size)
         self._history.most_bytes = min(history, SMALL_HISTORY) if guard.is_short else history
         engine.log.most_memory = min(self._log_bytes, SMALL_LOG) if guard.is_short else self._log_bytes
+        engine.state.store.table.most_bytes = SMALL_LOG if guard.is_short else self._table_bytes
+        self._proposals.largest_write = guard.largest_write
         self._proposals.out_of_memory = guard.refusal
 
     def _describe(self, size: int, limit: SizeLimit) -> str:

@@ -401,6 +401,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """A copy has the cluster's data from this index on. None if the node is a new member that doesn't have it yet."""
     out_of_memory: str | None = None
     """The message of `DictFull` while the node has no memory for more values."""
+    largest_write: int = 0
+    """The size of the largest write that is accepted despite `out_of_memory`."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):

@@ -223,6 +223,7 @@ class RemoteCopy(DictCopy):
             case msg.NodeStatus():
                 self.link.on_status(message)
                 self.proposals.out_of_memory = message.out_of_memory
+                self.proposals.largest_write = message.largest_write
                 if self._loaded_at is None:
                     self._loaded_at = message.loaded_at
                 self._report()

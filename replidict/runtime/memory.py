@@ -43,6 +43,14 @@ def memory_left() -> int | None:
     return left
 
 
+def release_freed_memory() -> None:
+    """Make the C library return its free pages to the system. By itself, glibc keeps those amid pages in use."""
+    with suppress(ImportError, OSError, AttributeError, MemoryError):  # only glibc has this function
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+
+
 def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
     """Yield the memory limits of a process's control group and of its parents, for versions 1 and 2."""
     try:

@@ -182,6 +182,8 @@ class StateTable:
         self._taken = (0, 0, 0)  # how many elements, rows and bytes of `_gathered` the current transaction includes
         self.due = False
         """Whether enough changes are buffered for a step (rule 2)."""
+        self.most_bytes = GATHER_BYTES
+        """The size limit of the buffer. A node that is short of memory lowers it."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.unfinished = unfinished(connection)
@@ -220,8 +222,8 @@ class StateTable:
         self.due = not self._rest and (
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._enough
-            or self.bytes_behind >= GATHER_BYTES
-            or (self._rows > 0 and self._large.waiting_bytes >= GATHER_BYTES)
+            or self.bytes_behind >= self.most_bytes
+            or (self._rows > 0 and self._large.waiting_bytes >= self.most_bytes)
         )
 
     def clear(self) -> None:
@@ -251,7 +253,7 @@ class StateTable:
     def write_small_step(self) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
         back within its limits, if `MAX_STEP_BYTES` allows that. Returns the tables' new `Applied`."""
-        return self._move(self._rows - self._enough, self.bytes_behind - GATHER_BYTES, digested=False)
+        return self._move(self._rows - self._enough, self.bytes_behind - self.most_bytes, digested=False)
 
     def write_large_step(self) -> schema.Applied:
         """As part of the caller's transaction, write many of the oldest changes. Returns the tables' new `Applied`."""

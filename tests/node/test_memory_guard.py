@@ -1,5 +1,9 @@
 """A node whose process is short of memory shrinks its caches, and then refuses the values of its own callers."""
 
+import platform
+import subprocess
+import sys
+
 import pytest
 
 from replidict import DictFull
@@ -24,6 +28,35 @@ def test_the_stages(caplog):
     assert (caplog.text.count("shrinks its caches"), caplog.text.count("values are refused")) == (1, 2)
 
 
+def test_shrinking_before_the_shortage_counts():
+    """After a `clear`, new values fit into the memory of the old ones."""
+    guard = MemoryGuard("this node", 320 * MiB, lambda: left * MiB)
+    for minute, (left, size) in enumerate([(46, 100), (46, 0), (39, 15), (36, 90)]):
+        guard.step(60 * minute, size * MiB)
+        assert guard.refusal is None, (left, size)
+
+
+FRAGMENTS = """
+from replidict.node.memory_guard import MemoryGuard
+from replidict.runtime import memory
+
+memory.cgroup_limits = lambda: [2**27]
+values = []
+while memory.memory_left() > 2**22:
+    values.append(b"x" * 50_000)
+del values[::2]
+guard = MemoryGuard("this node", 2**27, memory.memory_left)
+guard.step(0, 0)
+assert guard.refusal is None, guard.refusal
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")
+def test_freed_memory_is_released_before_anything_is_refused():
+    """Evicted values leave holes in the heap, which count towards a container's limit."""
+    subprocess.run([sys.executable, "-c", FRAGMENTS], check=True, timeout=120)
+
+
 def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
     """They can still delete and lock. The other members and the cluster's limit are not affected."""
     monkeypatch.setattr(memory_guard, "PAUSES", (0, 0))
@@ -37,6 +70,7 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
             patched.setattr(node._limit_keeper._guard, "_measure", lambda: MiB)
             wait_until(lambda: copy_of(program).proposals.out_of_memory, "the program knows")
             assert (node.history.most_bytes, node.engine.log.most_memory) == (SMALL_HISTORY, SMALL_LOG)
+            assert node.store.table.most_bytes == SMALL_LOG
             for d in short, program:
                 with pytest.raises(DictFull, match=f"{short.status().address} has only 1 of .* MiB of memory left"):
                     d["key"] = 1
@@ -44,6 +78,12 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
                 with d.lock("lock"):
                     del d["key"]
             assert other.status().max_dict_bytes == limit
+            patched.setattr(node._limit_keeper._guard, "_measure", lambda: node._limit_keeper._guard._margin // 2)
+            wait_until(lambda: copy_of(program).proposals.largest_write, "there is memory for small values")
+            for d in short, program:
+                d["session"] = bytes(1000)
+                with pytest.raises(DictFull):
+                    d["page"] = bytes(20_000)
         wait_until(lambda: not copy_of(program).proposals.out_of_memory, "there is memory again")
         program["key"] = short["key"] = 3
         assert node.history.most_bytes > SMALL_HISTORY

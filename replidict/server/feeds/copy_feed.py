@@ -388,6 +388,7 @@ class CopyFeed(ABC, Generic[Served]):
             node.feature_level.waits_for,
             node.loaded_at,
             out_of_memory,
+            node.proposals.largest_write,
         )
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
@@ -422,6 +423,7 @@ class CopyFeed(ABC, Generic[Served]):
             frees_room=engine.forwarding.frees_room,
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
             out_of_memory=out_of_memory,
+            largest_write=node.proposals.largest_write,
         )
         # Only full copies hide expired keys, and they are always due.
         full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
