@@ -56,7 +56,10 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
-    "command": {"api", "schedules.records", "operations.revert", "archive", "client", "protocol", "storage", "machine"},
+    "command": {
+        "api", "schedules.records", "operations.quotas", "operations.revert", "archive", "client", "protocol",
+        "storage", "machine",
+    },
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "schedules", "operations", "copy", "storage.backup", "machine"},
     "api": {

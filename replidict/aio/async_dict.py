@@ -924,7 +924,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(tokens.revoke, name, self._core.seconds(timeout))
 
     async def set_quota(
-        self, prefix: str, max_bytes: int | None, *, evict: bool = False, timeout: Seconds | None = None
+        self, prefix: str, max_bytes: float | str | None, *, evict: bool = False, timeout: Seconds | None = None
     ) -> None:
         """Limit the size of the keys that begin with a prefix. See `ReplicatedDict.set_quota`."""
         core = self._core

@@ -196,7 +196,9 @@ def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) 
             "mistake, revision %d of this cluster's own history has them",
             past._state.source.name, counted(counts.changed, "key"), counts.deleted, plan.revision,
         )  # fmt: skip
-    if not dry_run:
+    if dry_run:
+        core.run(plan.rehearse, seconds)
+    else:
         core.run(plan.write, seconds, no_progress)
     return counts
 

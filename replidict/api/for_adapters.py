@@ -35,10 +35,10 @@ from replidict.operations.operations import Modifiers
 from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
 from replidict.operations.prefetch import Prefetched as Prefetched
 from replidict.operations.prefetch import Prefetcher as Prefetcher
+from replidict.operations.quotas import max_bytes_of as max_bytes_of
 from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option
-from replidict.options import parse_size as parse_size
 from replidict.security import read_secret as read_secret
 from replidict.security import token_text as token_text
 from replidict.status import Quota
@@ -268,6 +268,11 @@ def supports_quotas(d: ReplicatedDict[Any, Any]) -> bool:
 def full_prefix(d: ReplicatedDict[Any, Any], prefix: str) -> str:
     """Return what a prefix within a sub-dict is in the whole dict."""
     return d._core.keyspace.prefix + prefix
+
+
+def warn_of_quota_size(d: ReplicatedDict[Any, Any], prefix: str) -> None:
+    """Log the warnings of `set_quota` for a quota that exists already."""
+    d._core.run(quotas.warn_of_size, full_prefix(d, prefix), d._core.seconds(None))
 
 
 def fullest_quotas(d: ReplicatedDict[Any, Any], seconds: float) -> list[Quota]:

@@ -2205,24 +2205,28 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     # -- quotas -------------------------------------------------------------------------------------------------------
 
     def set_quota(
-        self, prefix: str, max_bytes: int | None, *, evict: bool = False, timeout: Seconds | None = None
+        self, prefix: str, max_bytes: float | str | None, *, evict: bool = False, timeout: Seconds | None = None
     ) -> None:
         """Limit the size of the str keys that begin with a prefix, so that they can't fill the whole dict.
 
         A key counts towards one quota, that with the longest matching prefix. The dict's own limit still applies.
         Giving an existing key a ttl and recording a job's error are never refused, so they may exceed the quota.
+        Writes wait while a new quota counts its keys, which takes 1 to 3 seconds for a million.
 
         With `evict`, the keys that were written longest ago are removed to make room, and watches see them expire.
         That begins at once if the keys already exceed the quota. Beyond a thousand keys, it continues after the call
         has returned. These keys are never evicted: those of the write itself, those with a lease, the records of
         schedules, and jobs and stream entries, which is any key that ends in a number padded with zeros to 16 digits.
-        An adapter's entry with a timeout is evicted whatever its name. A write that still doesn't fit raises
-        `DictFull`, and evicts nothing.
+        From feature level 7 on, a longer id or a hash counts as such a number only if its last 16 digits begin with
+        five zeros. An adapter's entry with a timeout is evicted whatever its name. A write that still doesn't fit
+        raises `DictFull`, and evicts nothing.
+
+        A warning is logged if an evicting quota is tiny, or if those quotas add up to over 80% of the dict's limit.
 
         Args:
             prefix: What the keys begin with. On a sub-dict, this is relative to its prefix.
-            max_bytes: The limit, counted as in `Status.dict_bytes`. None removes the quota. Its keys then count
-                towards the quota of a shorter prefix, if there is one, which may evict them.
+            max_bytes: The limit, as a number or as text such as "50MiB", counted as in `Status.dict_bytes`. None
+                removes the quota. Its keys then count towards the quota of a shorter prefix, which may evict them.
             evict: Whether old keys make room for a write that doesn't fit. Otherwise that write raises `DictFull`.
             timeout: Seconds to wait for the write. None means the dict's timeout.
 
@@ -2437,6 +2441,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         tokens, and for a second restore of the same backup. These numbers are derived from the current time, so the
         machine's clock must be right.
 
+        Quotas are restored, too. One that was in the middle of evicting keys refuses writes instead, until it is set
+        again, and a warning is logged.
+
         Args:
             backup: A backup, an automatic snapshot, a node's directory, or what the members were given as `archive=`.
             path: The directory to create.
@@ -2454,8 +2461,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Make the keys of this dict or sub-dict what they were in an earlier state.
 
         Keys that were added since are deleted, and keys outside a sub-dict are not touched. This uses ordinary writes.
-        It is not atomic, and if it fails, it can be repeated. Quotas stay as they are, and `DictFull` is raised if
-        the earlier keys exceed one.
+        It is not atomic, and if it fails, it can be repeated. Quotas stay as they are. If one would have to evict
+        keys, nothing is written and `DictFull` is raised, or a dry run logs a warning.
 
         Keys get their old deadlines, and jobs come back as jobs. A key that has a lease now is left alone. One that had
         a lease, or would have expired by now, doesn't come back, and is deleted if it has another value now.

@@ -6,7 +6,7 @@ import os
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import closing, suppress
 from typing import IO
 
@@ -19,12 +19,22 @@ from replidict.command.formats.input_limits import check_size, encode_within, lo
 from replidict.command.formats.json_files import duplicate_key
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.literals import utf8
-from replidict.command.options import INPUT_FILE, as_json_option, reaching, unknown_if_interrupted
+from replidict.command.lock import connect_without_copy
+from replidict.command.options import (
+    INPUT_FILE,
+    Protection,
+    as_json_option,
+    connector,
+    node_options,
+    nodes_of,
+    unknown_if_interrupted,
+)
 from replidict.command.output import (
     Failure,
     print_result,
     progress,
 )
+from replidict.command.quota import reporting_evictions
 from replidict.errors import (
     DictFull,
     DiskFull,
@@ -89,6 +99,11 @@ class Checked:
                 raise duplicate_key(decode(key), line, first[canonical])
             first[canonical] = line
 
+    def has_key_under(self, prefix: str) -> bool:
+        """Whether any key begins with this prefix."""
+        keys = (canonical_key(key) for (key,) in self._db.execute("SELECT key FROM entry"))
+        return any(type(key) is str and key.startswith(prefix) for key in keys)
+
     def batches(self, *, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
         to a stream or a queue. With a token, some keys count as several."""
@@ -129,8 +144,10 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
     help="json, toml, env, etcd or consul.  [default: detect]",
 )  # fmt: skip
 @as_json_option
-@reaching
-def import_file(connect: Callable[[], Client], file: str, prefix: str, file_format: str | None, as_json: bool) -> None:
+@node_options
+def import_file(
+    file: str, prefix: str, file_format: str | None, as_json: bool, node: str, timeout: float, protection: Protection
+) -> None:
     """Import keys from an export, a settings file, etcd or Consul.
 
     FILE may be - for standard input. Nothing is written until the whole file has been
@@ -139,6 +156,7 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
     name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
+    connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
@@ -157,7 +175,11 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
                 client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
             for data in map(msg.encode_entries, checked.batches(numbered=True)):
                 client.request(msg.CheckEntriesRequest, data)
-            revision = _write(client, checked)
+            with (
+                connect_without_copy(nodes_of(node), timeout, protection) as d,
+                reporting_evictions(d, "import", checked.has_key_under, timeout),
+            ):
+                revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
 

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import click
 
+from replidict.api.internals import core_of
+from replidict.api.replicated_dict import ReplicatedDict
 from replidict.command.literals import shown, utf8
 from replidict.command.lock import connect_without_copy
 from replidict.command.options import Protection, as_json_option, bytes_of, node_options, nodes_of
 from replidict.command.output import Failure, print_json, print_table, size
 from replidict.errors import brief
+from replidict.operations import quotas
 from replidict.status import Quota
+
+LACKS_UNIT_BELOW = 10_000
+"""A smaller size without a unit is taken for a mistake if it would evict nine tenths of the data."""
 
 
 @click.group("quota")
@@ -32,19 +40,27 @@ def quota_commands() -> None:
 def set_quota(
     prefix: str, words: tuple[str, ...], evict: bool, as_json: bool, node: str, timeout: float, protection: Protection
 ) -> None:
-    """Limit the keys under PREFIX to a SIZE such as 200MiB.
+    """Limit the keys under PREFIX to a SIZE such as 50MiB.
 
     MB and GB are powers of 1000, and MiB and GiB powers of 1024. Without --evict, a write that doesn't fit is refused.
     With it, keys beyond the quota are deleted at once.
     """
     max_bytes = bytes_of(" ".join(words))
     if not 0 < max_bytes < 2**63:
-        raise click.UsageError("SIZE is out of range: give one such as 200MiB, or use `replidict quota remove`")
+        raise click.UsageError("SIZE is out of range: give one such as 50MiB, or use `replidict quota remove`")
     if prefix.endswith("*"):
         raise click.UsageError(f"PREFIX is not a pattern: give {brief(prefix.rstrip('*'))}")
     if evict and not prefix:
         raise click.UsageError("PREFIX is empty, so any key could be evicted: it may be a variable that is not set")
+    if evict and max_bytes <= quotas.NO_KEY_FITS:
+        raise click.UsageError("not even one key fits into SIZE, so all would be evicted: add a unit, as in 50MiB")
+    may_lack_unit = max_bytes < LACKS_UNIT_BELOW and "".join(words).strip()[-1].isdigit()
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        if evict and may_lack_unit and sum(each.used_bytes for each in d.usage(prefix)) > 10 * max_bytes:
+            raise click.UsageError(
+                f"SIZE has no unit, and would evict nearly all keys under {brief(prefix)}: write {max_bytes}MiB, or "
+                f"{max_bytes}B if you do mean bytes"
+            )
         used_to_evict = any(each.prefix == prefix and each.evict for each in d.quotas())
         d.set_quota(prefix, max_bytes, evict=evict)
         _print_quotas([each for each in d.quotas() if each.prefix == prefix], as_json, done=True)
@@ -73,11 +89,24 @@ def remove(prefix: str, as_json: bool, node: str, timeout: float, protection: Pr
     """
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
         done = any(each.prefix == prefix for each in d.quotas())
-        d.set_quota(prefix, None)  # in any case, so that a token is refused even if it can't see the quota
+        with reporting_evictions(d, "removal", prefix.startswith, timeout):
+            d.set_quota(prefix, None)  # in any case, so that a token is refused even if it can't see the quota
     if as_json:
         print_json({"done": done})
     if not done:
         raise Failure(f"{brief(prefix)} has no quota: `replidict quota list` shows the prefixes")
+
+
+@contextmanager
+def reporting_evictions(
+    d: ReplicatedDict[Any, Any], action: str, is_affected: Callable[[str], bool], timeout: float
+) -> Iterator[None]:
+    """Warn of what quotas evict during a `with` block. `is_affected` chooses them by their prefixes."""
+    before = core_of(d).run(quotas.listed, timeout, "", False)  # without a majority, let the write report that
+    try:
+        yield
+    finally:
+        core_of(d).run(quotas.warn_of_evictions, before, action, timeout, is_affected)
 
 
 def _print_quotas(found: Sequence[Quota], as_json: bool, **more: bool) -> None:

@@ -222,8 +222,10 @@ def revert(
                 raise OutcomeUnknown(
                     "interrupted after some keys may have been reverted. It is safe to revert again"
                 ) from error
-        elif not as_json:
-            _list(plan.differences)
+        else:
+            core.run(plan.rehearse, timeout)
+            if not as_json:
+                _list(plan.differences)
     words = f"{counts.added:,} added, {counts.changed:,} changed, {counts.deleted:,} deleted"
     done = "Would revert" if dry_run else "Reverted"
     result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}

@@ -23,13 +23,16 @@ from cachelib.serializers import BaseSerializer, RedisSerializer
 from typing_extensions import override
 
 from replidict import DictFull, DiskFull, EncodingError, ReplicatedDict, ReplidictError
+from replidict.api.for_adapters import max_bytes_of
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import TimedEntries, lacks_room, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
-from replidict.contrib.quota import ensure_quota, max_bytes_of, warn_of_sessions
+from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
 from replidict.contrib.settings import dict_and_settings, linearizable_of
 from replidict.errors import ValueTooLarge
+
+_DEFAULT_PREFIX = "cachelib/"
 
 _SESSIONS = "session:"
 """Flask-Session's default prefix. It ignores the result of `set`."""
@@ -57,7 +60,7 @@ class ReplidictCache(BaseCache):
         path: The directory or URL of the dict to open if `d` is None. With an `address`, the dict is opened
             immediately, otherwise when the cache is first used.
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
-        max_bytes: A limit on the size of the keys with `prefix`, as a number or as text such as "200MiB". The entries
+        max_bytes: A limit on the size of this cache's entries, as a number or as text such as "50MiB". The entries
             that were written longest ago make room, so give sessions a cache with another prefix. Each process sets
             this quota before its first write. It stays if the argument is removed.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
@@ -87,8 +90,8 @@ class ReplidictCache(BaseCache):
         d: ReplicatedDict[str, Any] | str | None = None,
         *,
         path: str | os.PathLike[str] | None = None,
-        prefix: str = "cachelib/",
-        max_bytes: int | str | None = None,
+        prefix: str = _DEFAULT_PREFIX,
+        max_bytes: float | str | None = None,
         pickle: bool = False,
         linearizable: bool = True,
         default_timeout: int | timedelta = 300,
@@ -100,7 +103,7 @@ class ReplidictCache(BaseCache):
         self._prefix, pickle, linearizable, default_timeout = map(settings.pop, own)
         self._max_bytes = max_bytes_of(settings.pop("max_bytes"))
         if self._max_bytes and not self._prefix:
-            raise ValueError("max_bytes needs a prefix such as 'pages/', or it would evict any key of the dict")
+            raise ValueError("max_bytes needs a prefix such as 'pages/', so that it evicts no other keys")
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._linearizable = linearizable_of(linearizable)
         self._opener = opener(d, self._prefix, settings, linearizable)
@@ -186,7 +189,9 @@ class ReplidictCache(BaseCache):
         if self._max_bytes:
             if any(f"{key}".startswith(_SESSIONS) for key in keys):
                 warn_of_sessions(self._prefix)
-            ensure_quota(self._opener(), self._prefix, self._max_bytes)
+            if self._prefix == _DEFAULT_PREFIX:
+                warn_of_sharing(self._opener(), self._prefix)
+            ensure_quota(self._opener(), self._own, self._max_bytes, within=self._prefix)
 
     def _stored(self, value: Any) -> Any:
         if self.serializer is None or type(value) is int:

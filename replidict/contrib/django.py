@@ -38,7 +38,7 @@ from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import outermost, redacted
+from replidict.api.for_adapters import max_bytes_of, outermost, redacted
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import (
     DEADLINES,
@@ -53,7 +53,7 @@ from replidict.contrib.entries import (
 )
 from replidict.contrib.keys import digest, fitted
 from replidict.contrib.opened import Opener, close_all, completed
-from replidict.contrib.quota import ensure_quota, max_bytes_of, warn_of_sessions
+from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
 from replidict.contrib.settings import linearizable_of, settings_of
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
@@ -82,7 +82,7 @@ class ReplidictCache(BaseCache):
     may also contain `pickle`, Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`, and `prefix`. A prefix
     such as "pages/" keeps an alias's entries apart from all others, also for `clear`.
 
-    With a `prefix`, `max_bytes` limits the size of its entries, as a number or as text such as "200MiB". The entries
+    With a `prefix`, `max_bytes` limits the size of its entries, as a number or as text such as "50MiB". The entries
     that were written longest ago make room. Each process sets that quota before its first write, and the quota stays
     if the option is removed. Keep sessions in another alias.
 
@@ -110,15 +110,15 @@ class ReplidictCache(BaseCache):
             self._prefixes = _prefixes_under(options.get("prefix"))
             self._prefix = self._prefixes[self._pickles is not None]
             self._max_bytes = max_bytes_of(options.get("max_bytes"))
-            self._quota_prefix = options.get("prefix") if self._max_bytes else None
-            if self._max_bytes and not self._quota_prefix:
+            self._chosen_prefix = options.get("prefix") if self._max_bytes else None
+            if self._max_bytes and not self._chosen_prefix:
                 raise ValueError("max_bytes needs a prefix such as 'pages/', so that it evicts no other alias's keys")
             self._linearizable = linearizable_of(options.get("linearizable", True))
             arguments = {name: options[name] for name in options.keys() - DJANGOS}
             self._source = completed(path, arguments, copy_for(self._prefix, self._linearizable))
         except (TypeError, ValueError) as error:
             raise self._misconfigured(error) from error
-        self._opener = Opener(self._source, prefixes_of(self._quota_prefix or self._prefix))
+        self._opener = Opener(self._source, prefixes_of(self._chosen_prefix or self._prefix))
         self._refusing = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
         # There is no limit unless the settings contain one: Django's default of 300 entries would evict sessions that
         # are in use.
@@ -298,20 +298,27 @@ class ReplidictCache(BaseCache):
 
     def _make_room(self, keys: Mapping[str, Any]) -> None:
         """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` has the caller's keys by those in the dict."""
-        if self._max_bytes and self._quota_prefix:
+        if self._max_bytes and self._chosen_prefix:
             if self._quota_covers_sessions:
-                warn_of_sessions(self._quota_prefix)
-            ensure_quota(self._dict, self._quota_prefix, self._max_bytes)
+                warn_of_sessions(self._chosen_prefix)
+            elif self._quota_covers_others:
+                warn_of_sharing(self._dict, self._chosen_prefix)
+            ensure_quota(self._dict, self._prefix, self._max_bytes, within=self._chosen_prefix)
         if self._limited:
             self._cull(keys)
 
     @cached_property
     def _quota_covers_sessions(self) -> bool:
-        """Whether the only copy of each session is under this alias's `prefix`."""
+        """Whether the only copy of each session is under this alias's quota."""
         if not settings.configured or settings.SESSION_ENGINE not in (__name__, CacheSessionStore.__module__):
             return False
         sessions = caches[settings.SESSION_CACHE_ALIAS]
-        return any(each is sessions and each._prefix.startswith(self._quota_prefix or ()) for each in self._aliases)
+        return any(each is sessions and each._prefix.startswith(self._prefix) for each in self._aliases)
+
+    @cached_property
+    def _quota_covers_others(self) -> bool:
+        """Whether an alias that has not asked for this alias's quota keeps its entries under it."""
+        return any(each._prefix == self._prefix and each._max_bytes != self._max_bytes for each in self._aliases)
 
     @before_a_write()
     def _cull(self, keys: Mapping[str, Any]) -> None:

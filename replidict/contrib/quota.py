@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
-from replidict.api.for_adapters import full_prefix, parse_size, printable, supports_quotas
+from replidict.api.for_adapters import full_prefix, printable, supports_quotas, warn_of_quota_size
 from replidict.contrib.entries import before_a_write
 from replidict.errors import MissingRight
 
@@ -19,19 +19,13 @@ _ensured: WeakValueDictionary[tuple[int, str, int, bool], ReplicatedDict[str, An
 _warned: WeakValueDictionary[tuple[int, str], ReplicatedDict[str, Any]] = WeakValueDictionary()
 
 
-def max_bytes_of(value: object) -> int | None:
-    """Check an adapter's `max_bytes`, which may be text such as "200MiB". Raises `ValueError` if it is invalid."""
-    try:
-        size = parse_size(value) if isinstance(value, str) else value
-    except ValueError:
-        size = 0
-    if size is None or (type(size) is int and 0 < size < 2**63):
-        return size
-    raise ValueError(f"max_bytes={value!r}: must be a positive number of bytes, or a size such as '200MiB'")
-
-
-def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True) -> None:
+def ensure_quota(
+    d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True, within: str | None = None
+) -> None:
     """Give a prefix an evicting quota. With `replace=False`, any quota that the prefix already has is kept.
+
+    `within` is the adapter's option `prefix`, to which release 0.6.0 gave the quota. Such a quota gets a warning. It
+    is not removed, because an operator may have set it.
 
     A token can't set a quota, and neither can anybody below feature level 6. If the quota is missing, this then logs
     one warning with the command that sets it.
@@ -44,17 +38,25 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
     with before_a_write():
         d.barrier()  # a new process doesn't know the level yet
         is_supported = supports_quotas(d)
-        present = next((each for each in d.quotas() if each.prefix == prefix), None)
+        found = {each.prefix: each for each in d.quotas()}
+    present = found.get(prefix)
+    if within in found and found[within].evict:
+        _warn_of_wide_quota(d, within, prefix)
     if not is_supported:
-        _warn(d, prefix, max_bytes, "the cluster is below feature level 6. Finish the upgrade, and run")
+        _warn_of_no_quota(d, prefix, max_bytes, "the cluster is below feature level 6. Finish the upgrade, and run")
     elif present is None or (replace and (present.max_bytes, present.evict) != (max_bytes, True)):
         try:
             d.set_quota(prefix, max_bytes, evict=True)
         except MissingRight:
             if present is None or not present.evict:
-                _warn(d, prefix, max_bytes, "a token can't set one. Let it write that prefix, and run with the secret")
+                _warn_of_no_quota(
+                    d, prefix, max_bytes, "a token can't set one. Let it write that prefix, and run with the secret"
+                )
+            warn_of_quota_size(d, prefix)
         except OutcomeUnknown as error:
             raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
+    else:
+        warn_of_quota_size(d, prefix)
     _ensured[id(d), prefix, max_bytes, is_supported] = d
 
 
@@ -67,9 +69,35 @@ def warn_of_sessions(prefix: str) -> None:
     )
 
 
-def _warn(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, why: str) -> None:
-    if (id(d), prefix) not in _warned:
-        _warned[id(d), prefix] = d
-        whole = full_prefix(d, prefix)
-        command = printable(shlex.join(["replidict", "quota", "set", whole, str(max_bytes), "--evict"]))
-        logger.warning("the keys under %r have no evicting quota, because %s: %s", whole, why, command)
+def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str) -> None:
+    """Warn that other caches use, or may well use, the prefix of a cache with `max_bytes`."""
+    _warn_once(
+        d,
+        f"max_bytes also evicts the entries of every other cache with the prefix {prefix!r}, including sessions: give "
+        "this cache a prefix of its own",
+    )
+
+
+def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide: str, own: str) -> None:
+    wide, own = full_prefix(d, wide), full_prefix(d, own)
+    _warn_once(
+        d,
+        f"the quota of {wide!r} evicts any key with that prefix, but the cache only needs one for {own!r}. If "
+        f"max_bytes of release 0.6.0 has set it, upgrade all programs, and run: {_command('remove', wide)}",
+    )
+
+
+def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, why: str) -> None:
+    whole = full_prefix(d, prefix)
+    command = _command("set", whole, str(max_bytes), "--evict")
+    _warn_once(d, f"the keys under {whole!r} have no evicting quota of their own, because {why}: {command}")
+
+
+def _command(*words: str) -> str:
+    return printable(shlex.join(["replidict", "quota", *words]))
+
+
+def _warn_once(d: ReplicatedDict[str, Any], text: str) -> None:
+    if (id(d), text) not in _warned:
+        _warned[id(d), text] = d
+        logger.warning("%s", text)

@@ -314,7 +314,8 @@ class KeyMap:
 
     def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         self.items: dict[Hashable, Item] = {}
-        self.weights = weights_at(1)
+        self.level = 1
+        self.weights = weights_at(self.level)
         self.item_bytes = 0
         """What the keys and values add to the size of the dict. `mirror` does not update this."""
         self.quotas: QuotaTable | None = None

@@ -108,7 +108,6 @@ class StateMachine(KeyMap):
         super().__init__(max_clear_events)
         self.sessions: dict[int, Session] = {}
         self.term_ids = term_ids.TermIds()
-        self.level = 1
         self.size_limit: SizeLimit | None = None
         self.refused_as_full = 0
         """How many operations this node has seen the limit refuse."""
@@ -323,6 +322,7 @@ class StateMachine(KeyMap):
                 self.weights = weights_at(level)
                 self.item_bytes = self.weights.weigh(self.items.values())
             self.coordination.use_level(level)
+            self._evictor.recount()
             self._changes.system_rows["level"] = _LEVEL_BYTES(level)
             if identity:
                 self._changes.system_rows["identity"] = identity.encode()

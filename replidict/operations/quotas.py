@@ -1,31 +1,105 @@
-"""Sets and lists quotas, for the public API."""
+"""Sets and lists quotas for the public API, and warns of those that do harm."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from replidict.copy.calls import Prepared
 from replidict.copy.queries import Quotas
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import brief
+from replidict.errors import ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.operations.answers import asking
 from replidict.operations.arguments import text_of, warn_caller
+from replidict.options import parse_size
+from replidict.runtime.logging_thread import Logger
 from replidict.status import Quota
+
+logger = Logger(__name__)
+
+NO_KEY_FITS, FEW_KEYS_FIT = 260, 1024
+"""Every key takes more than the first of these sizes. Up to the second, a quota probably lacks its unit."""
+
+CROWDED = 0.8
+"""Evicting quotas are always full in the end, so together they should stay below this share of the dict's limit."""
+
+
+def max_bytes_of(value: object) -> int | None:
+    """Return the bytes of a size such as 200e6 or "50MiB", or None for None. Raises `ValueError` if it is invalid."""
+    if value is None:
+        return None
+    with suppress(ValueError):
+        size = parse_size(value) if isinstance(value, str) else value
+        if isinstance(size, int | float) and not isinstance(size, bool) and 1 <= size < 2**63:
+            return int(size)
+    raise ValueError(f"max_bytes={brief(value)}: must be a positive number of bytes, a size such as '50MiB', or None")
 
 
 def set_quota(
-    waiter: Waiter, prefix: str, max_bytes: int | None, evict: bool, seconds: float, under: str
+    waiter: Waiter, prefix: str, max_bytes: float | str | None, evict: bool, seconds: float, under: str
 ) -> Steps[None]:
     """Set or remove the quota of `under + prefix`. Raises `ValueError` if an argument is invalid."""
     whole = text_of(under + text_of(prefix, "prefix", 0), "prefix", 0)
-    if max_bytes is not None and (type(max_bytes) is not int or not 0 < max_bytes < 2**63):
-        raise ValueError(
-            f"max_bytes={brief(max_bytes)}: must be a positive int such as 200 * 2**20, or None to remove the quota"
-        )
+    size = max_bytes_of(max_bytes)
+    if size is not None and size <= NO_KEY_FITS and type(max_bytes) is not int:  # released programs may pass any int
+        raise ValueError(f"max_bytes={brief(max_bytes)}: must be large enough for a key. Add a unit, as in '50MiB'")
     if type(evict) is not bool:
         raise ValueError(f"evict={brief(evict)}: must be True or False")
     if max_bytes is not None and prefix.endswith("*"):
         warn_caller(f"the prefix {brief(prefix)} of a quota is not a pattern: write {brief(prefix.rstrip('*'))}")
-    yield from waiter.write(Prepared(cmd.SetQuota(whole, max_bytes, evict), 32 + len(whole)), seconds)
+    yield from waiter.write(Prepared(cmd.SetQuota(whole, size, evict), 32 + len(whole)), seconds)
+    if size is not None and evict:
+        yield from warn_of_size(waiter, whole, seconds)
+
+
+def warn_of_size(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
+    """Log a warning if a prefix has an evicting quota that is tiny, or that leaves the other keys little room."""
+    try:
+        sizes = {each.prefix: each.max_bytes for each in (yield from listed(waiter, seconds, "", False)) if each.evict}
+    except ReplidictError:
+        return  # the quota is set, so the call must not fail
+    if prefix not in sizes:
+        return
+    limit, total = waiter.copy.machine.size_limit, sum(sizes.values())
+    if sizes[prefix] <= FEW_KEYS_FIT:
+        logger.warning(
+            "the quota of %s is only %d bytes, so it evicts nearly every key. Does max_bytes lack a unit, such as MiB?",
+            brief(prefix), sizes[prefix],
+        )  # fmt: skip
+    elif limit is not None and total > CROWDED * limit.bytes:
+        logger.warning(
+            "with the quota of %s, caches may take %s bytes, and the dict's limit is %s. They can crowd out other "
+            "keys, such as sessions, because a full dict evicts nothing: lower max_bytes, or add memory",
+            brief(prefix), f"{total:,}", f"{limit.bytes:,}",
+        )  # fmt: skip
+
+
+def warn_of_evictions(
+    waiter: Waiter,
+    before: Sequence[Quota],
+    action: str,
+    seconds: float,
+    is_affected: Callable[[str], bool] = lambda prefix: True,
+) -> Steps[None]:
+    """Log a warning for each of these quotas that has evicted keys since it was listed. `is_affected` says
+    whether the action may have caused that for a prefix."""
+    counts = {each.prefix: each.evicted for each in before if each.evict}
+    if not counts:
+        return
+    try:
+        present = yield from listed(waiter, seconds, "")
+    except ReplidictError as error:
+        logger.warning("can't tell whether a quota has evicted keys during the %s: %s", action, error)
+        return
+    for quota in present:
+        if (count := quota.evicted - counts.get(quota.prefix, quota.evicted)) > 0 and is_affected(quota.prefix):
+            logger.warning(
+                "the quota of %s has evicted %s of its keys during the %s%s. To get them back, raise it with "
+                "`replidict quota set`, and see `replidict history`",
+                brief(quota.prefix), f"{count:,}", action,
+                ", and will evict more" if quota.used_bytes > quota.max_bytes else "",
+            )  # fmt: skip
 
 
 def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True) -> Steps[tuple[Quota, ...]]:

@@ -9,13 +9,14 @@ Rules:
 3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
    command is small, so that it holds up no other write.
 4. The present values are read a few at a time and not kept, so that only the earlier state has to fit into memory.
-5. Quotas stay as they are. If the earlier keys exceed one that evicts, nothing is written, because they would evict
-   each other.
+5. Quotas stay as they are. If the result would exceed one that evicts, nothing is written.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from replidict.copy.calls import Prepared
@@ -28,10 +29,10 @@ from replidict.machine.access.rights import Touch
 from replidict.machine.access.work import weight_of
 from replidict.machine.codec import without_label
 from replidict.machine.equality import canonical_key, canonical_keys
-from replidict.machine.outcomes import Item
-from replidict.machine.queues import DIGITS
-from replidict.machine.size.quotas import Account, QuotaRow, QuotaTable, key_in
-from replidict.machine.size.weights import weights_at
+from replidict.machine.outcomes import Item, compact_key
+from replidict.machine.queues import DIGITS, JOB_BYTES, is_numbered
+from replidict.machine.size.quotas import Account, QuotaRow, QuotaTable
+from replidict.machine.size.weights import Weights, weights_at
 from replidict.machine.state_machine import StateMachine
 from replidict.operations import quotas
 from replidict.operations.answers import asking
@@ -39,6 +40,10 @@ from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
 from replidict.operations.queues import adopting
 from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.logging_thread import Logger
+from replidict.status import Quota
+
+logger = Logger(__name__)
 
 KEYS_AT_ONCE, BYTES_AT_ONCE = 1000, 256 * 1024
 """The limits of one command."""
@@ -163,7 +168,9 @@ class Reverting:
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix))
-        yield from self._check_quotas(waiter, seconds)
+        before = yield from quotas.listed(waiter, seconds, "")
+        if shortage := (yield from self._shortage(waiter, before, seconds)):
+            raise DictFull(f"nothing was reverted, because {shortage}")
         done, total = 0, len(self.differences)
         try:
             for part, size in self._parts():
@@ -178,25 +185,56 @@ class Reverting:
                     "It is safe to revert again"
                 )
             raise
+        written = [quota for quota, _ in self._by_evicting_quota(waiter, before)]
+        yield from quotas.warn_of_evictions(waiter, written, "revert", seconds)  # others may have taken the room
 
-    def _check_quotas(self, waiter: Waiter, seconds: float) -> Steps[None]:
-        """Raise `DictFull` if keys are to be written under an evicting quota that the earlier keys exceed (rule 5)."""
+    def rehearse(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """For a dry run, log a warning if `write` would refuse to evict keys."""
         present = yield from quotas.listed(waiter, seconds, "")
+        if shortage := (yield from self._shortage(waiter, present, seconds)):
+            logger.warning("this revert would be refused, because %s", shortage)
+
+    def _by_evicting_quota(self, waiter: Waiter, present: tuple[Quota, ...]) -> list[tuple[Quota, list[Deviation]]]:
+        """Return the evicting quotas under which values are to be written, each with its differences."""
         if not any(each.evict for each in present):
-            return
-        past, now = self._past, self._past_now()
-        accounts = [Account(each.prefix, QuotaRow(each.max_bytes, evict=False)) for each in present]
-        table = QuotaTable(accounts, past.coordination, weights_at(waiter.copy.feature_level.current))
-        keys = [key for key in past.keys_under(self._keyspace.prefix) if self._can_come_back(past.items[key], now)]
-        table.take_over(None, keys, past.items)
-        written = {table.account_of(key_in(each.then)) for each in self.differences if each.then}
-        for quota, account in zip(present, accounts, strict=True):
-            if quota.evict and account in written and account.used_bytes > quota.max_bytes:
-                raise DictFull(
-                    f"nothing was reverted, because the earlier keys that begin with {brief(quota.prefix)} need "
-                    f"{account.used_bytes:,} bytes, and would evict each other: raise the quota of "
-                    f"{quota.max_bytes:,} bytes with `replidict quota set`, or revert another prefix"
+            return []
+        accounts = {Account(each.prefix, QuotaRow(each.max_bytes, each.evict)): each for each in present}
+        table = QuotaTable(accounts, self._past.coordination, waiter.copy.feature_level.current)
+        groups = defaultdict(list)
+        for each in self.differences:
+            if (account := table.account_of(canonical_key(each.key))) and account.row.evict:
+                groups[account].append(each)
+        return [(accounts[account], group) for account, group in groups.items() if any(each.then for each in group)]
+
+    def _shortage(self, waiter: Waiter, present: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
+        """Describe an evicting quota that the result would exceed, if there is one (rule 5)."""
+        weights, at_once = weights_at(waiter.copy.feature_level.current), READ_BYTES // UNKNOWN_BYTES
+        for quota, group in self._by_evicting_quota(waiter, present):
+            needed = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
+            replaced = (each.key for each in group if each.now is not None)
+            while needed > quota.max_bytes and (keys := [*islice(replaced, at_once)]):
+                give_up_if_cancelled()
+                rows = (yield from asking(waiter, Find(keys), seconds)).rows
+                needed -= sum(self._size_now(row, weights) for row in rows)
+            if needed > quota.max_bytes:
+                return (
+                    f"the keys that begin with {brief(quota.prefix)} would need {needed:,} bytes, so some would be "
+                    f"evicted: raise the quota of {quota.max_bytes:,} bytes with `replidict quota set`, or delete keys"
                 )
+        return None
+
+    def _size_then(self, item: Item, weights: Weights) -> int:
+        coordination = self._past.coordination
+        size = weights.weigh([item]) + weights.expiry * (item.position in coordination.leases.expiring)
+        job = coordination.queues.jobs.get(item.position)
+        return size + JOB_BYTES + job.text_bytes if job else size
+
+    def _size_now(self, row: Row, weights: Weights) -> int:
+        """Return at least how much room a present key takes. Its row doesn't have the details of a job."""
+        key = str(canonical_key(row.key))
+        size = weights.key(compact_key(key, row.key)) + len(row.value) + weights.expiry * (row.deadline is not None)
+        is_job = key[:-DIGITS] in self._past.coordination.queues.indexes and is_numbered(key)
+        return size + JOB_BYTES if is_job else size
 
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
         most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)

@@ -16,12 +16,14 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import ReplidictError, StorageError, brief
 from replidict.machine import digest
 from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import Series
+from replidict.machine.size.quotas import QUOTA_ROW, accounts_in
 from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import remove
@@ -32,6 +34,8 @@ from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
 from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
 from replidict.version import OLDEST
+
+logger = Logger(__name__)
 
 # -- snapshot ---------------------------------------------------------------------------------------------------------
 #
@@ -269,6 +273,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
 # 4. The sessions in the backup are dropped. They are only needed for retrying writes in the old cluster.
 # 5. New revisions and lock tokens begin far above those in the backup, because the old cluster may have used higher
 #    ones since the backup. Otherwise, for example, an ETag from the old cluster could match a different value here.
+# 6. A quota that was draining stops evicting. Otherwise the node would delete restored keys as soon as it starts.
 
 
 def restore(backup: Path, path: Path, address: str, progress: Progress = no_progress) -> int:
@@ -304,6 +309,7 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
         file_format = schema.FileFormat(db)
         file_format.upgrade_to(OLDEST.level)  # not higher, because the node may be started with `max_feature_level`
         applied = write_rows(db)
+        _stop_draining(db)
         for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
             file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
         revision = schema.later_number(applied.revision)
@@ -329,6 +335,19 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
         target.close()
     if not made:
         refuse_a_node(path)
+
+
+def _stop_draining(db: sqlite3.Connection) -> None:
+    """Make the quotas that are draining refuse writes instead (rule 6)."""
+    for account in accounts_in(dict(read_system_rows(db))):
+        if account.row.is_draining:
+            account.row.is_draining = account.row.evict = False
+            schema.put_system_rows(db, {QUOTA_ROW + account.prefix: msgspec.msgpack.encode(account.row)})
+            logger.warning(
+                "the quota of %s was in the middle of evicting keys, and only an earlier state has them all. To keep "
+                "the rest, it now refuses writes. Set it again with `replidict quota set PREFIX SIZE --evict`",
+                brief(account.prefix),
+            )
 
 
 def _skip_numbers(db: sqlite3.Connection) -> int:

@@ -61,6 +61,29 @@ def test_bad_arguments_are_refused(d, prefix, size, evict):
         d.set_quota(prefix, size, evict=evict)
 
 
+def test_sizes_are_taken_as_people_write_them(d):
+    """A float is rounded down."""
+    for size, expected in ("200MiB", 200 * 2**20), (200e6, 200_000_000), (10_000 / 3, 3333):
+        d.set_quota("c/", size)
+        assert d.quotas()[0].max_bytes == expected
+    for size in float("nan"), float("inf"), "lots":
+        with pytest.raises(ValueError, match="such as '50MiB'"):
+            d.set_quota("c/", size)
+
+
+def test_a_likely_mistake_in_the_size_gets_a_warning(any_dict, caplog):
+    """Evicting quotas count together."""
+    d = any_dict
+    d["key"] = 1
+    half = d.status().max_dict_bytes // 2
+    d.set_quota("a/", half, evict=True)
+    d.set_quota("b/", half)
+    assert "quota" not in caplog.text
+    d.set_quota("b/", half, evict=True)
+    d.set_quota("c/", 200, evict=True)
+    assert "'b/', caches may take" in caplog.text and "'c/' is only 200 bytes" in caplog.text
+
+
 def test_level_5_has_no_quotas(tmp_path):
     """The error says what is missing."""
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5)) as d:
@@ -137,3 +160,41 @@ def test_revert_brings_evicted_keys_back_only_if_they_fit(d, tmp_path):
     d.set_quota("c/", size, evict=True)
     d["c/new"] = PAGE * 2
     assert d.revert(past) == (2, 0, 1) and dict(d) == dict(past)
+
+
+def test_revert_counts_the_keys_that_it_leaves_alone(d, tmp_path, caplog):
+    """They share the quota. A dry run warns, and the size that it names is enough."""
+    ann = d.sub("c/ann/")
+    ann.update(a=PAGE, b=PAGE)
+    ann.set("timed", PAGE, ttl=3600)
+    d.backup(tmp_path / "backup")
+    past = Archive(tmp_path / "backup").at()
+    d["c/bob"] = PAGE
+    needed = d.status().dict_bytes
+    del ann["b"]
+    ann.set("timed", 1, ttl=3600)
+    d.set_quota("c/", needed - 1, evict=True)
+    assert ann.revert(past, dry_run=True) == (1, 1, 0) and f"would need {needed:,} bytes" in caplog.text
+    with pytest.raises(DictFull, match="nothing was reverted"):
+        ann.revert(past)
+    d.set_quota("c/", needed, evict=True)
+    assert ann.revert(past) == (1, 1, 0) and len(d) == 4
+
+
+@pytest.mark.parametrize("size", [None, 2000], ids=["removed", "lowered"])
+@pytest.mark.parametrize("pieces", [0, 1])
+def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, size, pieces):
+    """Just before it, the quotas are the old ones. In the middle of it, the quota stops evicting, with a warning."""
+    monkeypatch.setattr("replidict.machine.size.eviction.PIECE", 2)
+    with ReplicatedDict(tmp_path / "old", timeout=60) as d:
+        d.set_quota("c/", 2000, evict=True)
+        d.set_quota("c/in/", 100_000)
+        d.update({f"c/in/{n}": PAGE for n in range(9)})
+        revision, before = d.revision, d.quotas()
+        d.set_quota("c/in/", size, evict=True)
+        wait_until(lambda: len(d) == 1, "the keys are evicted")
+    ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", at=revision + pieces)
+    assert ("in the middle of evicting" in caplog.text) == bool(pieces)
+    with ReplicatedDict(tmp_path / "new", timeout=60) as d:
+        assert not d.quotas()[-1].evict and len(d) == 9 - 2 * pieces
+        assert pieces or d.quotas() == before

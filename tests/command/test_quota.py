@@ -39,12 +39,30 @@ def test_set_list_and_remove(node):
 
 def test_mistakes_are_refused(node):
     """A bad size gets an example."""
+    node["c/key"] = bytes(10_000)
     for prefix, size, advice in [
         ("c/", "lots", "500MB"),
-        ("c/", "0", "200MiB"),
+        ("c/", "0", "50MiB"),
+        ("new/", "200", "add a unit"),
+        ("c/", "1.5", "add a unit"),
+        ("c/", "512", "512B"),
         ("c/*", "1g", "'c/'"),
         ("", "1", "any"),
     ]:
         done = run(node, "quota", "set", prefix, size, "--evict")
         assert done.exit_code == 2 and advice in done.stderr
     assert node.quotas() == ()
+    out(node, "quota", "set", "c/", "512B", "--evict")
+    assert not node
+
+
+def test_import_and_remove_say_what_they_have_evicted(node, tmp_path, caplog):
+    """Neither is expected to delete keys."""
+    node.set_quota("c/", 3000, evict=True)
+    node.set_quota("c/in/", 3000)
+    node.update(dict.fromkeys(["c/a", "c/b", "c/in/a", "c/in/b"], "x" * 1000))
+    (file := tmp_path / "keys.json").write_text(json.dumps({"c/new": "x" * 1000}))
+    out(node, "import", str(file))
+    assert "'c/' has evicted 1 of its keys during the import" in caplog.text
+    out(node, "quota", "remove", "c/in/")
+    assert "'c/' has evicted 2 of its keys during the removal" in caplog.text

@@ -107,7 +107,7 @@ def test_clients_lists_attached_programs(tmp_path, monkeypatch):
 def test_the_runbooks_three_commands_contain_a_program(tmp_path):
     """They work on a dict that is full. Afterwards, both the cache and other prefixes can be written."""
     section = (ROOT / "docs/operations/runbook.md").read_text().partition("## The dict is full")[2].partition("##")[0]
-    commands = re.findall(r"^\$ replidict (.*)", section.replace("200MiB", "200KiB"), re.MULTILINE)
+    commands = re.findall(r"^\$ replidict (.*)", section.replace("50MiB", "200KiB"), re.MULTILINE)
     with (
         cluster(tmp_path, 1, options=Options(max_dict_bytes=2**20)) as [node],
         ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d,

@@ -35,13 +35,33 @@ def test_old_entries_make_room(tmp_path, cache_at):
 
 
 @both
+def test_other_keys_under_the_prefix_are_kept(d, cache_in):
+    """They belong to the application."""
+    d["shop/orders/1"] = "paid"
+    for key in "abc":
+        cache_in(d, prefix="shop/", max_bytes=4000).set(key, PAGE)
+    assert "shop/orders/1" in d and d.quotas()[0].evicted == 1
+
+
+@both
+def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
+    """One is as wide as release 0.6.0 set it, and one is larger than the dict."""
+    d.set_quota("shop/", 4000, evict=True)
+    d.set_quota("shop/plain/", "1TiB", evict=True)
+    caplog.clear()
+    for key in "ab":
+        assert cache_in(d, prefix="shop/", max_bytes="1TiB").add(key, PAGE)
+    assert caplog.text.count("replidict quota remove shop/\n") == caplog.text.count("crowd out") == 1
+
+
+@both
 def test_the_setting_replaces_an_earlier_quota(d, cache_in):
     """But only once in each process, so an operator can change it meanwhile."""
     for expected in (5000, 9000):
-        d.set_quota("pages/", 9000)
+        d.set_quota("pages/plain/", 9000)
         cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
         assert d.quotas()[0].max_bytes == expected
-    ensure_quota(d, "pages/", 7000, replace=False)
+    ensure_quota(d, "pages/plain/", 7000, replace=False)
     assert d.quotas()[0].max_bytes == 9000
 
 
@@ -70,13 +90,13 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
 def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
     """The cache works without its quota."""
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
-        cache = cache_in(d, prefix="pages/", max_bytes=100)
+        cache = cache_in(d, prefix="pages/", max_bytes=1000)
         assert cache.add("a", PAGE) and cache.add("b", PAGE)
-    assert caplog.text.count("replidict quota set pages/ 100 --evict") == 1
+    assert caplog.text.count("replidict quota set pages/plain/ 1000 --evict") == 1
 
 
-def test_sessions_under_the_quota_get_a_warning(d, monkeypatch):
-    """Evicting a session logs its user out."""
+def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
+    """Evicting a session logs its user out. A prefix that other caches share gets a warning, too."""
     with pytest.warns(UserWarning, match="logs their users out"):
         cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
 
@@ -85,6 +105,10 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch):
 
     settings = SimpleNamespace(configured=True, SESSION_ENGINE=django.__name__, SESSION_CACHE_ALIAS="default")
     monkeypatch.setattr(django, "settings", settings)
-    monkeypatch.setattr(django, "caches", Caches(default=django_cache(d, prefix="site/sessions/")))
+    monkeypatch.setattr(django, "caches", Caches(default=django_cache(d, prefix="site/")))
     with pytest.warns(UserWarning, match="logs their users out"):
         django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
+    settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
+    django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
+    for prefix in "cachelib/", "site/":
+        assert f"every other cache with the prefix {prefix!r}" in caplog.text

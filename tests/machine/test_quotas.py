@@ -222,6 +222,8 @@ def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
     for step in range(300):
         operations = [any_operation(random, machine) for _ in range(random.randint(1, 5))]
         found = []
+        if step == 150:
+            apply_next(machine, cmd.encode(cmd.RaiseLevel(7)))
         for each in (copied(machine), machine):
             outcome = perform(each, *operations) if step % 5 else apply_next(each, cmd.encode(cmd.Tick(step * 9)))
             each.take_changes()
@@ -305,6 +307,17 @@ def test_a_cached_entry_is_evicted_whatever_its_name(key):
     machine = prepared(cmd.DatedAdd(encode_key(key), b"1", 50, 1), cmd.Expiring(put(imported), 50, None))
     do(machine, cmd.SetQuota("c/", 1, True))
     assert list(machine.items) == [imported]
+
+
+@pytest.mark.parametrize("level", [6, 7])
+def test_long_ids_are_evicted_from_level_7_on(level):
+    """Entries stay, also if their prefix ends in a digit, or if a program has numbered them by the time."""
+    ids = ["c/user/1230456789012345678", "c/user:10456789012345678", "c/9e107d9d372bb6af0456789012345678"]
+    entries = [key_of("c/shard7", 10**11 - 1), key_of("c/log/", 1_800_000_000_000), key_of("c/feed", 10**14)]
+    machine = prepared(cmd.SetQuota("c/", 5000, True), *map(put, ids + entries))
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
+    do(machine, cmd.SetQuota("c/", 1, True))
+    assert list(machine.items) == (entries if level == 7 else ids + entries)
 
 
 @pytest.mark.parametrize("queue", ["c/q/", "c/opened later/"])

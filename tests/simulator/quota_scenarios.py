@@ -9,6 +9,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.size import eviction
 from replidict.storage import state_table
 from replidict.testing.simulator.loop import Violation
+from replidict.version import THIS, Release
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.scenarios import a_leader, put, until
@@ -20,11 +21,12 @@ def _set_quota(cluster: Cluster, prefix: str, max_bytes: int) -> None:
     until(cluster, lambda: write.result is not None, "the quota is set")
 
 
-def _churn(cluster: Cluster, random: Random, count: int) -> None:
+def _churn(cluster: Cluster, random: Random, count: int, first_id: int = 0) -> None:
     """Write new and existing keys, so that the order of writing differs from that of insertion."""
     first = a_leader(cluster)
     for number in range(count):
-        put(first, number, "x" * random.randrange(300), f"{random.choice(['c/', 'c/in/'])}{random.randrange(20)}")
+        value = "x" * random.randrange(300)
+        put(first, number, value, f"{random.choice(['c/', 'c/in/'])}{first_id + random.randrange(20)}")
         cluster.loop.run_until(cluster.loop.now + 0.02)
 
 
@@ -79,3 +81,30 @@ def all_members_restart_while_a_quota_is_draining(cluster: Cluster) -> None:
         state = a_leader(cluster).node.machine
         until(cluster, lambda: not state.items, "all keys are evicted")
         _compare(cluster)
+
+
+def the_level_rises_while_keys_are_evicted(cluster: Cluster) -> None:
+    """Keys with long ids, which level 6 kept, are then evicted by all members, whether or not they restart."""
+    with limits.in_force([(state_table, "GATHER_ENTRIES", 2)]):
+        random, last = Random(1), next(iter(cluster.machines.values()))
+        last.release = Release(6, "0.6.0")
+        cluster.start()
+        _set_quota(cluster, "c/", 6000)
+        _churn(cluster, random, 5, first_id=1230456789012345678)
+        with_ids = set(a_leader(cluster).node.machine.items)
+        _churn(cluster, random, 30)
+        if not with_ids or not with_ids <= last.node.machine.items.keys():
+            raise Violation("scenario", "level 6 has not kept the keys with long ids")
+        last.crash()
+        last.release = THIS
+        last.start()
+        until(cluster, lambda: last.node.machine.level == THIS.level, "the level has risen")
+        for number in range(10):  # so that its state table has the new level
+            put(a_leader(cluster), number, "x", "other")
+            cluster.loop.run_until(cluster.loop.now + 0.1)
+        last.crash()
+        last.start()
+        _churn(cluster, random, 30)
+        _compare(cluster)
+        if with_ids & last.node.machine.items.keys():
+            raise Violation("scenario", "the keys with long ids are still there")

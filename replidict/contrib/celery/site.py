@@ -37,9 +37,8 @@ from replidict import (
     SecurityError,
     StorageError,
 )
-from replidict.api.for_adapters import prefixes_to_copy, with_timeout
+from replidict.api.for_adapters import max_bytes_of, prefixes_to_copy, with_timeout
 from replidict.contrib.opened import opener
-from replidict.contrib.quota import max_bytes_of
 from replidict.contrib.settings import CHOICES, is_url, settings_of
 from replidict.errors import MissingRight, ValueTooLarge
 

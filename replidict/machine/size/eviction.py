@@ -52,6 +52,11 @@ class Evictor:
         self._keys.coordination.draining = {each.prefix for each in accounts if each.row.is_draining}
         self._use(accounts, None, "")
 
+    def recount(self) -> None:
+        """Count and sort all keys again, as a member that loads this state would. A new level may have other rules."""
+        if table := self._keys.quotas:
+            self._use([Account(each.prefix, each.row) for each in table.accounts.values()], None, "")
+
     def _use(self, accounts: Collection[Account], old: QuotaTable | None, prefix: str) -> None:
         """Switch to these accounts. Only the keys with `prefix` may have had other accounts in the `old` table."""
         keys = self._keys
@@ -62,7 +67,7 @@ class Evictor:
         is_nested = any(prefix.startswith(each.prefix) and each.prefix != prefix for each in accounts)
         if is_nested and len(moved) > len(keys.items) // 8:  # moving a key takes much longer than counting it
             accounts, old, moved = [Account(each.prefix, each.row) for each in accounts], None, keys.items
-        table = QuotaTable(accounts, keys.coordination, keys.weights)
+        table = QuotaTable(accounts, keys.coordination, keys.level)
         table.take_over(old, moved, keys.items)
         keys.quotas = table
         keys.coordination.queues.on_resize = lambda job, added: table.resize_job(job, added, keys.items)
@@ -76,7 +81,6 @@ class Evictor:
             if old is None:
                 return False
             keys.coordination.draining.discard(op.prefix)
-            keys.set_row(QUOTA_ROW + op.prefix, None)
             self._use(others.values(), keys.quotas, op.prefix)
         elif old is not None and old.row.evict == op.evict:
             old.row.max_bytes = op.max_bytes
@@ -86,6 +90,9 @@ class Evictor:
             self._use([*others.values(), new], keys.quotas, op.prefix)
         if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
             self._shrink(keys.quotas, account)
+        if op.max_bytes is None:
+            # This comes last, so that a replay that stops just before the eviction still has the quota.
+            keys.set_row(QUOTA_ROW + op.prefix, None)
         return old is not None
 
     def drain(self, table: QuotaTable) -> None:

@@ -9,10 +9,12 @@ Rules:
 4. Jobs, stream entries, the records of schedules and keys with a lease are never evicted. Entries and records are
    recognized by their names, so imported ones are safe before their stream or queue has been opened. But a key with
    a wall-clock deadline is an adapter's entry, whatever its name, unless a queue has adopted it as a job.
+5. From level 7 on, a key that ends in a long id or a hash is not mistaken for an entry (see `_ends_in_id`).
 """
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
@@ -27,12 +29,17 @@ from replidict.machine.equality import canonical_key
 from replidict.machine.key_range import prefix_end
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import DIGITS, JOB_BYTES, SCHEDULES, JobRecord, is_numbered, key_of
-from replidict.machine.size.weights import Weights
+from replidict.machine.size.weights import weights_at
 from replidict.machine.size.write_order import WriteOrder
 from replidict.runtime.long_work import paced
 
 QUOTA_ROW = "quota:"
 """How the name of a quota's row begins. The prefix follows."""
+
+IDS_LEVEL = 7
+"""The feature level of rule 5."""
+
+_START_OF_ID = re.compile(r"([0-9]|[0-9a-fA-F]{16})\Z")
 
 
 class QuotaRow(msgspec.Struct, array_like=True):
@@ -74,16 +81,26 @@ def key_in(item: Item) -> Hashable:
     return key if isinstance(key, str) else canonical_key(key)
 
 
+def _ends_in_id(key: str) -> bool:
+    """Whether the last 16 digits of a key are only the end of a longer decimal or hexadecimal number.
+
+    The prefix of a stream may end in a digit, too. But the numbers of its first 10**11 entries begin with five zeros.
+    """
+    before, digits = key[-2 * DIGITS : -DIGITS], key[-DIGITS:]
+    return not digits.startswith("00000") and _START_OF_ID.search(before) is not None
+
+
 class QuotaTable:
     """The accounts of all quotas. A new table replaces this one when a quota is added or removed, so any thread may
     read `accounts`."""
 
-    def __init__(self, accounts: Iterable[Account], coordination: CoordinationState, weights: Weights) -> None:
+    def __init__(self, accounts: Iterable[Account], coordination: CoordinationState, level: int) -> None:
         self.accounts = {account.prefix: account for account in sorted(accounts, key=lambda each: each.prefix)}
         self.make_room: Callable[[], None] | None = None
         """Evicts keys for the current operation. It is called once, when that begins to change keys."""
         self._expiring, self._jobs = coordination.leases.expiring, coordination.queues.jobs
-        self._weigh_key, self._expiry_bytes = weights
+        self._weigh_key, self._expiry_bytes = weights_at(level)
+        self._evicts_ids = level >= IDS_LEVEL
         self._changing: dict[Hashable, None] = {}  # the keys that have been subtracted (rule 3)
         # The edges cut the sorted keys into ranges, each of which has one owner. Longer prefixes are filled in later.
         ends = {prefix: prefix_end(prefix) for prefix in self.accounts}
@@ -130,13 +147,16 @@ class QuotaTable:
             elif record and record.wall_ms:
                 stays = False
             else:
-                stays = SCHEDULES in key or (key[-DIGITS:].isdigit() and is_numbered(key))
+                stays = SCHEDULES in key or (key[-DIGITS:].isdigit() and self._is_named_like_entry(key))
             if stays:
                 protected += weigh(item)
             else:
                 size += weigh(item)
                 evictable.append(item)
         return evictable, size, protected
+
+    def _is_named_like_entry(self, key: str) -> bool:
+        return is_numbered(key) and not (self._evicts_ids and _ends_in_id(key))
 
     def take_over(self, old: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
         """Move those of these keys to their accounts that had another account in the `old` table, or none."""

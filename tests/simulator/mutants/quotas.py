@@ -44,3 +44,9 @@ def draining_survives_a_restart() -> Replacements:
 
     original = Evictor.load
     yield Evictor, "load", load
+
+
+@mutant("same state", scenario=scenarios.the_level_rises_while_keys_are_evicted)
+def keys_are_sorted_anew_when_the_level_rises() -> Replacements:
+    """A member follows the old level's rules of eviction until it restarts."""
+    yield Evictor, "recount", lambda self: None
