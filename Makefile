@@ -24,7 +24,7 @@ STRUCTURE := tests/test_architecture.py
 
 # What `make test-quick` runs: the state machine, Raft, the storage and the dict.
 CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
-	tests/node/test_cluster.py tests/api/test_dict.py tests/aio/test_async_dict.py
+	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
 .PHONY: demo test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean
 
