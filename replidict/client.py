@@ -26,6 +26,7 @@ from replidict.errors import (
 from replidict.machine.codec import encode_key
 from replidict.options import MiB, Options
 from replidict.protocol import client_messages as msg
+from replidict.protocol import copy_messages
 from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import encode
 from replidict.runtime.cancellation import interruptible
@@ -34,9 +35,10 @@ from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.storage.atomic_files import private
 from replidict.storage.disk_space import RESERVE, spare_reserve
+from replidict.transport import unix
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession, error_class
-from replidict.transport.sockets import Target, connected, look_up, numeric, reason
+from replidict.transport.sockets import Target, closed_on_error, connected, look_up, numeric, reason
 
 # -- connection -------------------------------------------------------------------------------------------------------
 #
@@ -92,7 +94,7 @@ class Client:
         security: Security,
         timeout: float = 10.0,
         any_name: bool = False,
-        at: Target | None = None,
+        at: Target | Path | None = None,
     ) -> None:
         """Connect to a node within `timeout` seconds. Requests have the same timeout, unless it is changed.
 
@@ -101,11 +103,10 @@ class Client:
         wrong, or another `ReplidictError` if the address is invalid or no compatible node answers.
 
         With `any_name`, the node's certificate must be for the address that the node claims, instead of `address`.
-        With `at`, only that one of the name's IP addresses is tried.
+        With `at`, only that one of the name's IP addresses is tried. It may also be the directory of a shared node.
         """
         self.address, self.timeout = address, timeout
-        host, port = split_address(address)
-        if security.loopback_only and not is_loopback(host):
+        if security.loopback_only and not is_loopback(split_address(address)[0]):
             raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
         self.cluster_id = ""
         """The id of the node's cluster. Empty if the node is not a member of one yet."""
@@ -127,7 +128,7 @@ class Client:
         self._answers: deque[msg.Answer] = deque()
         deadline = clock() + timeout
         failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
-        targets = _targets(address, host, port, deadline) if at is None else [at]
+        targets: Sequence[Target | Path] = _targets(address, *split_address(address), deadline) if at is None else [at]
         for tried, target in enumerate(targets):
             now = clock()
             try:
@@ -140,7 +141,7 @@ class Client:
                     failed = error
         raise failed
 
-    def _connect_patiently(self, target: Target, deadline: float) -> None:
+    def _connect_patiently(self, target: Target | Path, deadline: float) -> None:
         """Connect, and try again while the node may merely lag behind the creation of this client's token."""
         behind: _BehindError | None = None
         while True:
@@ -153,15 +154,12 @@ class Client:
                     raise
                 raise behind from None
 
-    def _connect(self, target: Target, deadline: float) -> None:
+    def _connect(self, target: Target | Path, deadline: float) -> None:
         with ExitStack() as if_it_fails:
             try:
-                self._socket = if_it_fails.enter_context(socket.socket(target[0], socket.SOCK_STREAM))
-                self._socket.settimeout(_left(deadline))
-                with interruptible(self._socket):
-                    self._socket.connect(target[1])
-                connected(self._socket)  # raises if this socket is connected to itself
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                self._socket = if_it_fails.enter_context(
+                    _call_locally(target, deadline) if isinstance(target, Path) else _call(target, deadline)
+                )
                 self._session = WireSession(
                     NodeIdentity("", "", ""),
                     self._security,
@@ -367,6 +365,26 @@ class Client:
         if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
             self._socket.settimeout(_left(deadline))
             self._socket.sendall(out)
+
+
+def _call(target: Target, deadline: float) -> socket.socket:
+    with closed_on_error(socket.socket(target[0], socket.SOCK_STREAM)) as sock:
+        sock.settimeout(_left(deadline))
+        with interruptible(sock):
+            sock.connect(target[1])
+        connected(sock)  # raises if this socket is connected to itself
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
+
+
+def _call_locally(directory: Path, deadline: float) -> socket.socket:
+    with closed_on_error(unix.call(directory)) as sock:
+        if not unix.ask(sock, copy_messages.encode(copy_messages.BecomeClient()), _left(deadline)):
+            raise UnreachableError(
+                f"the node of {directory} has closed the connection. If it runs a release before 0.7.0, stop all "
+                "programs that share it, then start them with this one"
+            )
+    return sock
 
 
 def _left(deadline: float) -> float:

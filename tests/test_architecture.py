@@ -57,8 +57,8 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 
 MAY_IMPORT = {
     "command": {
-        "api", "schedules.records", "operations.quotas", "operations.revert", "archive", "client", "protocol",
-        "storage", "machine",
+        "contrib.settings", "api", "schedules.records", "operations.quotas", "operations.revert", "archive", "client",
+        "protocol", "storage", "machine",
     },
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "schedules", "operations", "copy", "storage.backup", "machine"},

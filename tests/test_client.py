@@ -268,7 +268,7 @@ def test_every_request_is_handled(tmp_path: Path) -> None:
     requests = set(get_args(msg.Request))
     assert [kind for kind in requests if not hasattr(kind, "answer")] == []
     with cluster(tmp_path, 1) as (node,):
-        assert set(runner_of(node)._request_handler._handlers) == requests - {msg.GetStatusRequest}
+        assert set(runner_of(node)._request_handlers[0]._handlers) == requests - {msg.GetStatusRequest}
 
 
 def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,7 +287,7 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         pool = stack.enter_context(ThreadPoolExecutor(20))
         stack.callback(node.close)  # ends the writes if an assertion fails
         writes = [pool.submit(each.request, write) for each in waiting]
-        busy = runner_of(node)._request_handler._pools["waits"]  # type: ignore[union-attr]
+        busy = runner_of(node)._request_handlers[0]._pools["waits"]  # type: ignore[union-attr]
         wait_until(lambda: len(busy._work) == 4 and len(busy._threads) == 16, "the threads are busy, and some wait")
         with client_of(node) as other:
             found = other.request(msg.GetRequest, key, False)

@@ -1,10 +1,12 @@
-"""What `replidict.http` and `replidict.testing` need from a dict beyond its public methods."""
+"""What the command, `replidict.http` and `replidict.testing` need from a dict beyond its public methods."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from replidict.api.core import DictCore, K, V
@@ -13,12 +15,15 @@ from replidict.copy.queries import Jobs, Pairs, pack_text
 from replidict.copy.statistics import Recent
 from replidict.copy.waiting import acting_for as acting_for
 from replidict.errors import brief
+from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.queues import JobRecord
 from replidict.operations.usage import prepare_usage
 from replidict.operations.value_codec import Typing, ValueCodec
-from replidict.options import Options
+from replidict.options import NO_NETWORK, Options
+from replidict.protocol.copy_messages import NodeSettings
 from replidict.schedules.records import decode_record, described, records_of
 from replidict.server.node_runner import NodeRunner
+from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import Usage
 
 
@@ -101,6 +106,30 @@ def let_attach(d: ReplicatedDict[Any, Any]) -> None:
     listening socket can't be opened."""
     if isinstance(runner := core_of(d).runner, NodeRunner):
         runner.share()
+
+
+def open_provisionally(path: Path, options: Options, timeout: float) -> ReplicatedDict[Any, Any]:
+    """Like `ReplicatedDict(path, share=True, copy=False)`, but accept whatever settings a running node has. A node that
+    this starts gives way to the next program that opens the dict."""
+    settings = NodeSettings(
+        address=NO_NETWORK,
+        listen=None,
+        founders=[NO_NETWORK],
+        join=None,
+        voter=True,
+        timeout=timeout,
+        tls=None,
+        secret=None,
+        insecure=False,
+        options=options,
+        own_codec=False,
+        provisional=True,
+    )
+    d: ReplicatedDict[Any, Any] = ReplicatedDict.__new__(ReplicatedDict)
+    unheld = replace(options, max_feature_level=None)  # this process must not hold the level of a program's node
+    runner = AttachedRunner(path, settings, DEFAULT_CODEC, unheld, timeout, prefixes=())
+    d._use(DictCore.owning(runner, DEFAULT_CODEC, unheld, timeout))
+    return d
 
 
 def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, limit: int) -> list[str]:

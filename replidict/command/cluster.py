@@ -59,7 +59,7 @@ def status(client: Client, as_json: bool) -> None:
         return
     connected = [address if address in found.connected else f"{address} (no connection)" for address in found.peers]
     print_fields([
-        ("node", f"{found.address} ({found.node_id})"),
+        ("node", f"{found.address or client.address} ({found.node_id})"),
         ("cluster", found.cluster_id or f"none yet: waiting for {found.waiting_for}"),
         *([("", _other_cluster(found))] if found.other_cluster else []),
         ("role", found.role),

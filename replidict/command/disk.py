@@ -21,7 +21,7 @@ from replidict.archive.replay import describe_state, reading, state_at
 from replidict.archive.urls import is_url, shown
 from replidict.client import Client
 from replidict.command.log_entries import described
-from replidict.command.options import PATH, as_json_option, asking, hint_without_leader
+from replidict.command.options import PATH, as_json_option, asking, directory_in, hint_without_leader
 from replidict.command.output import (
     Failure,
     age,
@@ -57,7 +57,7 @@ def archive_location(text: str) -> str:
     """The type of an argument that is a path or a URL."""
     if not text:
         raise click.BadParameter("the path is empty: it may be a shell variable that is not set")
-    return text
+    return directory_in(text)
 
 
 # -- inspect ----------------------------------------------------------------------------------------------------------

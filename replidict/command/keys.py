@@ -373,7 +373,8 @@ def watch(
     start = (key or prefix or "").rstrip("*")
     hint_at_prefix(key or prefix, f"--prefix {start}")
     name = None if key is None else encode_key(read(key, literal_key))
-    given = nodes_of(click.get_current_context().params["node"])
+    nodes = nodes_of(click.get_current_context().params["node"])
+    given = nodes if isinstance(nodes, list) else []
     for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
         if not as_json:
             _print(revision, events, literal)

@@ -31,11 +31,11 @@ import click
 from replidict.api.internals import core_of
 from replidict.api.locks import Held, Lock, current_holders, is_held, lock_spec, renewed_at
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.client import UnreachableError
 from replidict.command.literals import shown, utf8
-from replidict.command.options import Protection, Seconds, node_options, nodes_of
-from replidict.command.output import LOST, NO_ANSWER, Failure
-from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError
+from replidict.command.local_node import LocalNode
+from replidict.command.options import Protection, Seconds, node_options, nodes_of, reachable
+from replidict.command.output import LOST, NO_ANSWER, Failure, as_unreachable
+from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.threads import clock
 
@@ -128,14 +128,14 @@ def lock(
     raise click.exceptions.Exit(status)
 
 
-def connect_without_copy(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+def connect_without_copy(
+    nodes: list[str] | LocalNode, timeout: float, protection: Protection
+) -> ReplicatedDict[Any, Any]:
     """Connect to a cluster for a command that needs more than single requests."""
-    try:
+    if isinstance(nodes := reachable(nodes, timeout, protection), LocalNode):
+        return nodes.open(timeout)
+    with as_unreachable():
         return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
-    except ReplidictError as error:
-        if type(error) is ReplidictError:  # subclasses, such as `SecurityError`, have statuses of their own
-            raise UnreachableError(str(error)) from error
-        raise
 
 
 @contextmanager

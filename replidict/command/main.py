@@ -5,21 +5,22 @@ from __future__ import annotations
 import gc
 import logging
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from typing_extensions import override
 
-from replidict.command.node_options import options_of
 from replidict.command.options import PATH, Protection, bytes_of, duration_of, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
-from replidict.options import VOTER_COUNT, Options
+from replidict.options import OPTION_TYPES, VOTER_COUNT, Options, parse_option
 from replidict.security import is_same
 from replidict.storage.directory import FILE_NAME
 
@@ -115,7 +116,7 @@ def serve(
     **option_flags: Any,
 ) -> None:
     """Run a node, and serve its dict over HTTP."""
-    options = options_of(option_flags, assignments)
+    options = _options_of(option_flags, assignments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     # The default directory is not named after the host, because the host name may change.
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")
@@ -150,6 +151,34 @@ def serve(
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
     server.run(name, directory, http, http_token_file, options, node)
+
+
+def _options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
+    """Combine the flags that are named after options with the arguments of `--option`. Raises `click.UsageError` or
+    `ValueError` if one is invalid, or if they contradict each other."""
+    source_of = click.get_current_context().get_parameter_source
+    given = {name: value for name, value in flags.items() if source_of(name) is ParameterSource.COMMANDLINE}
+    for assignment in assignments:
+        try:
+            name, value = _parse_assignment(assignment)
+        except ValueError as error:
+            raise click.UsageError(f"--option {assignment!r}: {error}") from None
+        if name in given and given[name] != value:
+            raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
+        given[name] = value
+    return Options(**flags | given)
+
+
+def _parse_assignment(assignment: str) -> tuple[str, object]:
+    name, _, text = (part.strip() for part in assignment.partition("="))
+    name = name.replace("-", "_")
+    if not text:
+        raise ValueError("write NAME=VALUE, as in lease_reads=true")
+    if name not in OPTION_TYPES:
+        similar = get_close_matches(name.lower(), OPTION_TYPES, 1)
+        advice = f"Did you mean {similar[0]}?" if similar else f"The options are {', '.join(OPTION_TYPES)}"
+        raise ValueError(f"there is no such option. {advice}")
+    return name, parse_option(name, text)
 
 
 # -- main -------------------------------------------------------------------------------------------------------------

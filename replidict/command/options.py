@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import click
 from click.core import ParameterSource
@@ -18,12 +18,15 @@ from typing_extensions import override
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, printable
-from replidict.options import parse_duration, parse_size
+from replidict.options import Options, parse_duration, parse_size
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
 from replidict.security import TLS, Secret, is_loopback, member_of, read_secret, security_for, split_address, token_text
 from replidict.token_keys import PREFIX, parse_token
+
+if TYPE_CHECKING:
+    from replidict.command.local_node import LocalNode
 
 
 class _Path(click.Path):
@@ -123,6 +126,12 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         insecure: bool,
         **rest: Any,
     ) -> None:
+        url = _url_settings(rest.get("node", ""))
+        insecure = insecure or url.get("insecure", False)
+        if (of_url := _protection_in(url)) is not None:
+            del rest["token_file"]
+            command(protection=of_url, **rest)
+            return
         if "token_file" in rest and (token := _token_in_use(rest.pop("token_file"))) is not None:
             command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
             return
@@ -130,6 +139,18 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
 
     return wrapped
+
+
+def _protection_in(url: dict[str, Any]) -> Protection | None:
+    """Return the credentials in the settings of a URL. They beat those in the environment, but not an option."""
+    source = click.get_current_context().get_parameter_source
+    if ParameterSource.COMMANDLINE in map(source, ("secret_files", "cert", "token_file")):
+        return None
+    if token := url.get("token"):
+        return Protection(tls=None, secret=None, insecure=False, token=token() if callable(token) else token)
+    if secret := url.get("secret"):
+        return Protection(tls=None, secret=secret if isinstance(secret, str) else secret.read(), insecure=False)
+    return None
 
 
 def _secret(files: tuple[Path, ...]) -> Secret | None:
@@ -223,8 +244,8 @@ as_json_option = click.option(
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
     node = click.option(
-        "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
-        help="Node, or a list with commas.",
+        "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="NODE",
+        help="Addresses, URL or path.",
     )  # fmt: skip
     timeout = click.option(
         "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="TIME",
@@ -234,14 +255,66 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     return node(timeout(protected(token(command))))
 
 
-def nodes_of(option: str) -> list[str]:
-    """Return the addresses in the value of `--node`."""
-    return [member_of(each.strip()) for each in option.split(",") if each.strip()] or [member_of(option)]
+def _url_settings(text: str) -> dict[str, Any]:
+    """Return the settings in an adapter's URL, or none for any other text."""
+    if "replidict:/" not in text.lower():  # `replidict:9001` is an address, and needs no slow imports
+        return {}
+    from replidict.contrib.settings import settings_of, with_files
+
+    return with_files(settings_of(text, {}))
+
+
+def directory_in(text: str) -> str:
+    """Return the directory in an adapter's URL. Any other text is returned unchanged."""
+    path: str | None = _url_settings(text).get("path", text)
+    if path is None:
+        raise click.BadParameter("this command reads files, so it needs a URL with a directory, not one with connect=")
+    return path
+
+
+def nodes_of(option: str) -> list[str] | LocalNode:
+    """Return the addresses that the value of `--node` names, or its node on this machine."""
+    url = _url_settings(option)
+    if url.get("path") and url.get("connect"):
+        raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
+    if url.get("path") or (not url and _is_directory(option)):
+        from replidict.command.local_node import LocalNode
+
+        return LocalNode(url.get("path", option), url.get("options", Options()))
+    listed = url.get("connect", option)
+    return [member_of(each.strip()) for each in listed.split(",") if each.strip()] or [member_of(listed)]
+
+
+def _is_directory(text: str) -> bool:
+    """Whether a text is meant as a directory, and not as addresses or as another product's URL."""
+    if "/" in text or os.sep in text:
+        return "://" not in text
+    return ":" not in text and os.path.isdir(text)
+
+
+def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protection) -> list[str] | LocalNode:
+    """Replace a node on this machine by its address if the command can't reach it through its directory."""
+    address = None if isinstance(nodes, list) else nodes.address_to_use(timeout, protection)
+    return nodes if address is None else [address]
 
 
 def connector(node: str, timeout: float, protection: Protection) -> Callable[..., Client]:
     """Return the function `connect` of `reaching` for these connection options."""
-    nodes = nodes_of(node)
+    nodes = reachable(nodes_of(node), timeout, protection)
+    if isinstance(nodes, list):
+        return _network_connector(nodes, timeout, protection)
+
+    def connect(to: str | None = None) -> Client:
+        if to is None:
+            return nodes.connect(timeout)
+        if to == str(nodes.path):
+            return nodes.reconnect(timeout)
+        return _network_connector([to], timeout, protection)()
+
+    return connect
+
+
+def _network_connector(nodes: list[str], timeout: float, protection: Protection) -> Callable[..., Client]:
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
     security = security_for((exposed or nodes)[0], **protection)
 

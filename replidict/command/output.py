@@ -132,6 +132,17 @@ def errors_as_messages() -> Iterator[None]:
         raise click.UsageError(_with_flags(error)) from error
 
 
+@contextmanager
+def as_unreachable() -> Iterator[None]:
+    """A context manager that gives a failure to open a dict the exit status of a node that can't be reached."""
+    try:
+        yield
+    except ReplidictError as error:
+        if type(error) is ReplidictError:  # subclasses, such as `SecurityError`, have statuses of their own
+            raise UnreachableError(str(error)) from error
+        raise
+
+
 _FLAGS = {
     "address=": "--addr", "listen=": "--listen", "peers=": "--peer", "join=": "--join", "voter=False": "--no-vote",
     "discover=": "--discover", "voter_count=": "--voter-count", "zone=": "--zone",

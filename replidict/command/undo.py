@@ -7,6 +7,7 @@ import json
 import shlex
 import tempfile
 from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
@@ -27,9 +28,10 @@ from replidict.archive.sources import Contents
 from replidict.archive.urls import for_shell
 from replidict.command.disk import archive_location, check_is_file, check_is_local, describe_address
 from replidict.command.literals import for_scripts, hint_at_prefix, literal_key_option, read, shown, utf8
+from replidict.command.local_node import options_for
 from replidict.command.lock import connect_without_copy
 from replidict.command.moments import parse_moment
-from replidict.command.options import PATH, Protection, as_json_option, node_options, nodes_of
+from replidict.command.options import PATH, Protection, as_json_option, directory_in, node_options, nodes_of
 from replidict.command.output import (
     Failure,
     print_fields,
@@ -48,7 +50,6 @@ from replidict.runtime.paths import expand_home
 from replidict.runtime.progress import Progress
 from replidict.security import member_of
 from replidict.storage import directory
-from replidict.version import OLDEST
 
 LISTED = 20
 """How many keys of each kind a dry run lists, and how many keys of one revision `history` does."""
@@ -248,7 +249,7 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
     address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
     if address is None:
         return connect_without_copy(nodes_of(node), timeout, protection)
-    is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address
+    is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _names(node, path)
     try:
         d = (
             _open_directory(path, timeout)
@@ -266,16 +267,18 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
     return d
 
 
+def _names(node: str, path: Path) -> bool:
+    """Whether the value of `--node` is this directory, or its URL."""
+    with suppress(OSError, ValueError, click.BadParameter):
+        return path.samefile(expand_home(directory_in(node)))
+    return False
+
+
 def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
     try:
-        return ReplicatedDict(path, timeout=timeout, options=_options_for(path))
+        return ReplicatedDict(path, timeout=timeout, options=options_for(path, Options()))
     except directory.InUseError:
         return _attach(path, timeout)
-
-
-def _options_for(path: Path) -> Options:
-    """Return options that leave a directory as its program keeps it: with all its snapshots, and at its level."""
-    return Options(snapshot_retain=1_000_000, max_feature_level=max(directory.level_of(path), OLDEST.level))
 
 
 def _attach(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:

@@ -96,14 +96,14 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
         status = first.request(msg.GetStatusRequest).status
 
         def ask(address: str) -> list[ProgramInfo]:
-            if address == status.address:
+            if address == first.node_address:
                 return first.request(msg.ListProgramsRequest).programs
             with connect(address) as client:
                 if client.cluster_id != first.cluster_id or client.node_address != address:
                     raise UnreachableError(f"from here, {address} leads to another node")
                 return client.request(msg.ListProgramsRequest).programs
 
-        addresses = [str(status.address), *status.peers]
+        addresses = [first.node_address, *status.peers]
         with ThreadPoolExecutor(len(addresses)) as pool:
             answers = {address: pool.submit(ask, address) for address in addresses}
     found: list[ProgramInfo] = []

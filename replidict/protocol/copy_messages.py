@@ -80,6 +80,8 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What follows `secret` if the argument is a list."""
     archive: str | None = None
     """An absolute path, or a URL that may contain credentials."""
+    provisional: bool = False
+    """Whether the `replidict` command has made up these settings. Such a node gives way to any program."""
 
     @property
     def security(self) -> SecuritySettings:
@@ -232,8 +234,9 @@ class Leave(_AttachMessage, frozen=True, tag=8):
 
 
 class GiveWay(_AttachMessage, frozen=True, tag=9):
-    """Sent by `replidict serve`, which wants to run the node itself. A node process closes the node, and sends the file
-    descriptors that hold the directory's lock. Another `replidict serve` answers `AttachRefused`."""
+    """Sent by `replidict serve`, which wants to run the node itself, and by a program that finds a provisional node.
+    A node process closes the node, and sends the file descriptors that hold the directory's lock.
+    Another `replidict serve` answers `AttachRefused`."""
 
 
 class OfferCodec(_AttachMessage, frozen=True, tag=10):
@@ -244,6 +247,11 @@ class OfferCodec(_AttachMessage, frozen=True, tag=10):
 class OfferDiscover(_AttachMessage, frozen=True, tag=13):
     """Like `OfferCodec`, for a program's `discover=` function. The node process sends the same message whenever it
     needs the addresses, and the program answers `Discovered`."""
+
+
+class BecomeClient(_AttachMessage, frozen=True, tag=18):
+    """The first message of the `replidict` command. After the node's `Reply`, the connection is that of a client (see
+    `server.local_clients`). A node before 0.7.0 closes it instead."""
 
 
 class Connect(_AttachMessage, frozen=True, tag=11):
@@ -310,7 +318,7 @@ class Discovered(_AttachMessage, frozen=True):
 Request = ChangeMembers | GetMembers | GetPrograms | MakeBackup
 OfPartial = Subscribe | AskQuery | Cancel
 FromCopy = Forward | AskIndex | Report | Renew | OfPartial
-FromAttached = FromCopy | Attach | Request | Leave | GiveWay | OfferCodec | OfferDiscover
+FromAttached = FromCopy | Attach | Request | Leave | GiveWay | OfferCodec | OfferDiscover | BecomeClient
 FromConnected = FromCopy | Connect | Ping | ChangeMembers | GetMembers | GetPrograms
 Urgent = Ping | AskIndex | Renew
 """A connected process may also send these on a side connection, which has no `Connect`."""

@@ -42,6 +42,7 @@ from replidict.runtime.threads import Latch
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.feeds.copy_feed import CopyFeed, Subscriber
 from replidict.server.feeds.log_feed import too_old
+from replidict.server.local_clients import LocalClients
 from replidict.server.relay import Relay
 from replidict.status import Status
 from replidict.transport import unix
@@ -55,6 +56,8 @@ MOST = 512
 """The maximum number of processes that may have the dict open, whether or not they use it."""
 
 LINES_MAX = 1000
+
+_OPENING = msg.Attach, msg.Leave, msg.GiveWay, msg.OfferCodec, msg.OfferDiscover, msg.BecomeClient
 
 
 class NodeProcessState(logging.Handler):
@@ -90,8 +93,8 @@ class _Process(Subscriber):
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
-        self.relay: Relay | None = None
-        """The relay that takes over the connection, if the process has made an offer."""
+        self.successor: Relay | LocalClients | None = None
+        """What takes over the connection, if the process has made an offer or becomes a client."""
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
@@ -130,6 +133,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         backups: Backups,
         security: msg.SecuritySettings,
         node_process: NodeProcessState | None,
+        clients: LocalClients,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
@@ -141,7 +145,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"{directory / unix.NAME}: this node can't be shared with other processes: {error}"
             ) from error
         super().__init__(node, cluster, "attached")
-        self._directory, self._backups = directory, backups
+        self._directory, self._backups, self._clients = directory, backups, clients
         self._security, self._node_process = security, node_process
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
@@ -200,8 +204,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        is_opening = isinstance(message, msg.Attach | msg.Leave | msg.GiveWay | msg.OfferCodec | msg.OfferDiscover)
-        if not process.attached and not is_opening:
+        if not process.attached and not isinstance(message, _OPENING):
             raise WireError("protocol", "it has sent a message before attaching")
         match message:
             case msg.Attach():
@@ -212,8 +215,12 @@ class AttachedProcesses(CopyFeed[_Process]):
                 process.leaves = message
                 process.connection.end("it has closed its dict")
             case msg.OfferCodec() | msg.OfferDiscover():
-                process.relay = self._relay if isinstance(message, msg.OfferCodec) else self._source
+                process.successor = self._relay if isinstance(message, msg.OfferCodec) else self._source
                 process.connection.end("it only answers requests")
+            case msg.BecomeClient():
+                process.successor = self._clients
+                process.connection.send(msg.encode(msg.Reply(0)))
+                process.connection.end("it has become a client")
             case _:
                 self._handle(process, message)
                 return
@@ -253,7 +260,8 @@ class AttachedProcesses(CopyFeed[_Process]):
                 settings=None if self._node_process is None else self._node_process.settings,
                 alone=node.is_founder_alone,
                 security=self._security,
-                wants_codec=self._relay is not None and identity.address != NO_NETWORK,
+                # Without a network, opening the dict starts no thread, because the program may still fork.
+                wants_codec=self._relay is not None and (identity.address != NO_NETWORK or message.in_use),
                 wants_discover=self._source is not None,
                 level=LEVEL,
             )
@@ -313,8 +321,8 @@ class AttachedProcesses(CopyFeed[_Process]):
                 if process.leases:
                     self._node.leases.end(sorted(process.leases))
                 self._close_session(process)
-            if process.relay is not None:
-                process.relay.add(process.connection.detach())
+            if process.successor is not None:
+                process.successor.add(process.connection.detach())
             elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
                 self._node_process.gone.put((process.leaves, process.connection.detach()))
             else:
@@ -382,6 +390,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                     self._send(process, msg.AttachRefused(text, try_again=True))
         self._node.engine.poller.unsubscribe(self._listener.fileno())
         self._listener.close()
+        self._clients.close()
         name = self._directory / unix.NAME
         with suppress(OSError):  # the next node replaces the socket
             if os.path.samestat(name.stat(), self._named):  # otherwise, the socket belongs to a newer node

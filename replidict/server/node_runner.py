@@ -57,7 +57,8 @@ from replidict.server.discover_source import Source
 from replidict.server.discovery import Discovery
 from replidict.server.founding_guard import FoundingGuard
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
-from replidict.server.request_handler import RequestHandler
+from replidict.server.local_clients import LocalClients
+from replidict.server.request_handler import RequestHandler, remove_unsent_backups
 from replidict.server.supersede_notifier import supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
@@ -74,6 +75,7 @@ from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import old_clusters
 from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import wal_of
+from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
@@ -184,7 +186,9 @@ class NodeRunner(ThreadRunner):
             self.history.begin()
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
-            self._request_handler: RequestHandler | None = None
+            self._codec = codec
+            self._request_handlers: list[RequestHandler] = []
+            remove_unsent_backups(directory.path)
             self._attached: AttachedProcesses | None = None
             self._connected = ConnectedProcesses(self.node, self.cluster)
             transport = self.node.engine.transport
@@ -194,9 +198,7 @@ class NodeRunner(ThreadRunner):
                 read_index, gate = self.node.engine.read_index, transport.token_gate
                 gate.fresh_as_of, gate.places = lambda: read_index.fresh_as_of, CONNECTED_MAX
                 gate.identity = partial(cluster_identity, self.node)
-                self._request_handler = RequestHandler(
-                    self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
-                )
+                self._serve(clients)
             self._helpers.append(self._automatic)
             self._archiving = guard = None
             if settings.archive is not None:
@@ -385,7 +387,7 @@ class NodeRunner(ThreadRunner):
         # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
         self._automatic.join(self._stuck_after)
         self.history.join(self._stuck_after)
-        for part in (*self._helpers, self._request_handler, self._attached, self._connected):
+        for part in (*self._helpers, *self._request_handlers, self._attached, self._connected):
             if part is not None and part is not self._automatic:
                 part.join()
 
@@ -410,11 +412,17 @@ class NodeRunner(ThreadRunner):
         it.
         """
         self._node_process = node_process
+        clients = LocalClients(self.node, self._serve)
         self._attached = self.node.call(
             lambda: AttachedProcesses(
-                self.node, self.directory.path, self.cluster, self.backups, self._security_settings, node_process
+                self.node, self.path, self.cluster, self.backups, self._security_settings, node_process, clients
             )
         ).result()
+
+    def _serve(self, clients: Clients) -> None:
+        """Begin to handle the requests of these clients."""
+        handler = RequestHandler(self.node, clients, self.cluster, self.backups, self._codec, self.path, self.status)
+        self._request_handlers.append(handler)
 
     def status(self) -> Status:
         """Return the node's status, including the attached processes, and the backlog of all its programs."""
@@ -429,8 +437,8 @@ class NodeRunner(ThreadRunner):
             self._attached.close(error)
         self._connected.close(error)
         super()._ending(error)
-        if self._request_handler is not None:
-            self._request_handler.close()
+        for handler in self._request_handlers:
+            handler.close()
         self.backups.end(error)
         self.history.stop()
 

@@ -90,8 +90,17 @@ def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tupl
     are empty if there is no such process."""
     if sys.platform != "win32":
         with suppress(OSError), unix.call(absolute(path)) as sock:
-            sock.settimeout(GIVE_WAY_WITHIN)
-            sock.sendall(frame(msg.encode(message)))
-            reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
-            return reply, descriptors
+            return exchange(sock, message)
     return b"", []
+
+
+def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
+    """Like `_ask`, on an open connection. Raises `OSError` if that fails."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    sock.settimeout(GIVE_WAY_WITHIN)
+    sock.sendall(frame(msg.encode(message)))
+    reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    return reply, descriptors

@@ -198,6 +198,12 @@ ASKED = "asked-"
 T = TypeVar("T")
 
 
+def remove_unsent_backups(directory: Path) -> None:
+    """Remove what an earlier process has left, if it was killed during a backup."""
+    for left in directory.glob(f"{ASKED}*"):
+        remove(left)
+
+
 class _Call(NamedTuple):
     """The client that has made a request, the time at which the request's timeout expires, the client's token, and the
     pools for its requests."""
@@ -312,8 +318,6 @@ class RequestHandler:
             msg.ListTokensRequest: self._list_tokens,
             msg.RevokeTokenRequest: self._revoke_token,
         }
-        for left in directory.glob(f"{ASKED}*"):
-            remove(left)  # an earlier process was killed during a backup
         clients.on_request, clients.on_over, clients.access_of = self.on_request, self.on_over, self._access_of
 
     def _access_of(self, token_id: str) -> Access | None:

@@ -15,6 +15,7 @@ Rules:
    can open a dict, fork, and use the dict in the children.
    The exceptions are the threads that run the program's codec and `discover=` function for the node (see `offers`).
 3. A forked child makes its own connection and copy. Locks and leases stay with the parent.
+4. A program replaces a provisional node, which the `replidict` command has started, by one with its own settings.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -50,7 +51,7 @@ from replidict.runtime.threads import clock
 from replidict.security import named_among
 from replidict.server.discover_source import Source
 from replidict.server.node_runner import another_address, founded_alone
-from replidict.server.opening import joining
+from replidict.server.opening import exchange, joining
 from replidict.sharing.launcher import PAUSE, NodeInProgram, NodeStart, node_command, reap
 from replidict.sharing.offers import Offer, ValueConverter, discover_answers
 from replidict.storage.backup import Backup
@@ -159,9 +160,10 @@ class AttachedRunner(RemoteRunner):
             sock = self._find(PAUSE)
             if sock is not None:
                 with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
-                    if body := unix.ask(sock, hello, max(deadline - clock(), PAUSE)):
+                    body = unix.ask(sock, hello, max(deadline - clock(), PAUSE))
+                    if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
                         self._unused = sock
-                        refusal = self._check(msg.decode_from_node(body))
+                        refusal = self._check(reply)
                         if refusal is None:
                             return
                         self._unused = None
@@ -170,6 +172,17 @@ class AttachedRunner(RemoteRunner):
                 raise refusal or self._attach_timeout()
             if sock is not None:
                 time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
+
+    def _replace_provisional(self, sock: socket.socket, reply: msg.FromNode) -> bool:
+        """Have the node give way if it is provisional and this program has better settings (rule 4). Returns whether
+        that is the case."""
+        running = reply.settings if isinstance(reply, msg.Attached) else None
+        if running is None or not running.provisional or self._settings is None or self._settings.provisional:
+            return False
+        _, lock = exchange(sock, msg.GiveWay())
+        if lock:  # otherwise, another program was faster
+            self._start_node(lock)
+        return True
 
     def _attach_timeout(self) -> ReplidictError:
         """Return the error for a program that could not attach in time."""
@@ -198,7 +211,7 @@ class AttachedRunner(RemoteRunner):
             raise StorageError(reply.why)
         assert isinstance(reply, msg.Attached)
         wanted = self._settings
-        if wanted is not None:
+        if wanted is not None and not wanted.provisional:
             if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
                 if wanted.discover is not None and reply.address != NO_NETWORK:
                     raise ValueError(
@@ -254,7 +267,7 @@ class AttachedRunner(RemoteRunner):
         if self._attach_only:
             return
         self._compare_security(attached)
-        if attached.settings is not None:
+        if attached.settings is not None and not attached.settings.provisional:
             self._settings = attached.settings
         elif attached.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
             self._settings = None
@@ -322,16 +335,17 @@ class AttachedRunner(RemoteRunner):
                 self._settings = None
         return sock
 
-    def _start_node(self) -> bool:
+    def _start_node(self, lock: Sequence[int] = ()) -> bool:
         """Try to start the node process, and return whether it was started. It is not started if the directory is
-        locked, the node's settings are unknown, or the last attempt has just failed."""
+        locked, the node's settings are unknown, or the last attempt has just failed. `lock` has the descriptors of
+        the directory's lock if another process has handed it over."""
         if self._settings is None or clock() < self._start_at:
             return False
         if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
             return False
         reap(self._node_pid)
         try:
-            directory = Directory(self.path)
+            directory = Directory(self.path, lock)
             if (command := node_command()) is not None:
                 self._starting = NodeStart(command, directory, self._settings)
             else:

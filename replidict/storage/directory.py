@@ -213,13 +213,19 @@ def in_use(path: Path) -> InUseError:
 
 def member_of(path: Path) -> str | None:
     """Return the address of the node in a directory, or None if it can't be read. This does not lock the directory."""
+    identity = identity_of(path)
+    return None if identity is None else identity.address
+
+
+def identity_of(path: Path) -> schema.Identity | None:
+    """Like `member_of`, but return the node's ids, too."""
     file = path / FILE_NAME
     if not file.exists():
         return None
     try:
         with closing(_peek(file)) as db:
             (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
-            return msgspec.msgpack.decode(data, type=schema.Identity).address
+            return msgspec.msgpack.decode(data, type=schema.Identity)
     except (sqlite3.Error, TypeError, msgspec.MsgspecError):
         return None
 

@@ -161,7 +161,8 @@ def _is_forgotten(session: WireSession) -> bool:
 
 
 class TcpTransport(Transport):
-    """PySyncObj's `Transport` over TCP. The constructor starts listening, and raises `ReplidictError` if it can't."""
+    """PySyncObj's `Transport` over TCP. The constructor starts listening, and raises `ReplidictError` if it can't.
+    Without `has_port`, its only connections are those passed to `accept`."""
 
     def __init__(
         self,
@@ -172,6 +173,7 @@ class TcpTransport(Transport):
         poller: Poller,
         identity: NodeIdentity,
         listen: str | None = None,
+        has_port: bool = True,
         security: Security,
         clock: Callable[[], float],
         max_frame_bytes: int,
@@ -206,7 +208,9 @@ class TcpTransport(Transport):
         for node in other_nodes:
             if node.id != identity.address:
                 self.addNode(node)
-        self._listener = Listener(identity.address, listen, poller, clock, self._on_call, self._log_throttle)
+        self._listener: Listener | None = None
+        if has_port:
+            self._listener = Listener(identity.address, listen, poller, clock, self.accept, self._log_throttle)
 
     # -- called by the engine ---------------------------------------------------------------------------------------
 
@@ -303,7 +307,8 @@ class TcpTransport(Transport):
 
     def _check_connections(self, now: float) -> None:
         self._wake = now + PING_INTERVAL
-        self._listener.tick(now)
+        if self._listener is not None:
+            self._listener.tick(now)
         self.clients.check_tokens()
         for connection in list(self._connections.values()):
             self._check_timeouts(connection, now)
@@ -321,6 +326,11 @@ class TcpTransport(Transport):
         """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
         return self._security.certificate_ends
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether there is no connection."""
+        return not self._connections
+
     def _tick_by(self, time: float) -> None:
         self._wake, self.due = min(self._wake, time), min(self.due, time)
 
@@ -333,7 +343,8 @@ class TcpTransport(Transport):
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
         self.leave()
-        self._listener.close()
+        if self._listener is not None:
+            self._listener.close()
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
         self._close_failed()
@@ -575,8 +586,8 @@ class TcpTransport(Transport):
             self._report_lost(peer.node.id)  # the old connection may have failed in this very poll
         return refusal(self._engine, peer.node.id, hello)
 
-    def _on_call(self, sock: socket.socket, remote: str) -> None:
-        """Handle a connection that the listener has accepted."""
+    def accept(self, sock: socket.socket, remote: str) -> None:
+        """Take over an incoming connection."""
         self._make_room()
         self._add(sock, remote, None, self._clock() + self._timeouts.handshake)
 

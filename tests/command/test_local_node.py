@@ -1,0 +1,117 @@
+"""`--node` with a directory, or with the URL of an adapter."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from replidict import Options, ReplicatedDict
+from replidict.command.local_node import LocalNode
+from replidict.storage.directory import level_of
+from tests.support.clusters import free_addresses
+from tests.support.command import out, run
+from tests.support.wire import SECRET
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The directory of a dict that nobody has open."""
+    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=6)) as d:
+        d["k"] = "v"
+    return tmp_path / "d"
+
+
+def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
+    """They accept the node's options, and ignore the adapter's settings in the URL."""
+    url = f"replidict://{tmp_path}/d?prefix=shop/&max_bytes=1MiB"
+    with ReplicatedDict(tmp_path / "d", share=True, options=Options(durability="process")) as d:
+        d.queue("mail/").put("welcome")
+        out(url, "set", "k", "v")
+        assert d.get("k", linearizable=True) == "v"
+        assert "welcome" in out(url, "jobs", "mail/")
+        assert "10.0 MiB" in out(url, "quota", "set", "mail/", "10MiB")
+        assert "2 keys" in out(url, "backup", tmp_path / "backup")
+        assert json.loads(out(url, "clients", "--json"))["clients"][0]["writes"] == 1
+        reverted = run(url, "revert", url, "--at", "1")
+        assert "1 deleted" in reverted.stdout and "REPLIDICT_NODE" not in reverted.stderr
+    assert "runs with" not in caplog.text
+
+
+def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
+    """It keeps its feature level, so that a rollback stays possible."""
+    monkeypatch.chdir(stopped.parent)
+    out("d", "set", "k", "new")
+    assert level_of(stopped) == 6
+    with ReplicatedDict(stopped) as d:
+        assert d["k"] == "new"
+
+
+def test_a_program_replaces_the_node_of_a_command(stopped):
+    """The program's options then apply. A command keeps its lock, and its watch continues."""
+    words = [sys.executable, "-m", "replidict", "watch", "--after", "1", "--node", stopped, "--timeout", "1m"]
+    with (
+        LocalNode(str(stopped), Options()).open(60) as of_command,
+        of_command.lock("report", ttl=60),
+        subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as watch,
+    ):
+        try:
+            of_command["k"] = "before"
+            assert watch.stdout.readline() == "2 set k before\n"
+            with ReplicatedDict(stopped, share=True, options=Options(max_value_bytes=100), timeout=60) as d:
+                d["k"] = "after"
+                assert watch.stdout.readline() == "3 set k after\n"
+                assert "max_value_bytes=100" in run(str(stopped), "set", "k", "x" * 200).stderr
+        finally:
+            watch.kill()
+
+
+class _Reversed:
+    def encode(self, value):
+        return value.encode()[::-1]
+
+    def decode(self, data):
+        return data[::-1].decode()
+
+
+def test_a_program_converts_the_values_of_its_codec(tmp_path):
+    """The node process doesn't have that codec."""
+    with ReplicatedDict(tmp_path / "d", share=True, codec=_Reversed()) as d:
+        d["k"] = "value"
+        assert out(str(tmp_path / "d"), "get", "k").strip() == "value"
+
+
+@pytest.mark.parametrize("share", [True, False])
+def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
+    """Only a shared one needs no credentials. Those of a URL beat the environment, and a token keeps its limits."""
+    (address,) = free_addresses(1)
+    path, secret = str(tmp_path / "d"), tmp_path / "secret"
+    secret.write_text(SECRET)
+    with ReplicatedDict(path, address=address, secret=SECRET, share=share) as d:
+        token = d.create_token("reader", read=[""])
+        assert run(path, "keys").exit_code == (0 if share else 7)
+        assert "may not write" in run(path, "set", "k", "v", REPLIDICT_TOKEN=token).stderr
+        for url in (f"replidict://{path}?address={address}", f"replidict://?connect={address}"):
+            out(f"{url}&secret_file={secret}", "set", "k", "v", REPLIDICT_TOKEN=token)
+    assert run(path, "keys").exit_code == 6
+    with ReplicatedDict(tmp_path / "other", address=address):
+        assert "another one has its address" in run(path, "set", "k", "v").stderr
+
+
+@pytest.mark.parametrize("form", ["{}", "{}/missing", "replidict://{}/missing"])
+def test_no_dict_is_created(tmp_path, form):
+    """A typo must not look like an empty dict."""
+    for command in ("keys", "usage"):
+        done = run(form.format(tmp_path), command)
+        assert done.exit_code == 6 and "there is no dict in" in done.stderr
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
+    """It may not be shared. Or it belongs to another user, who could not use the files that a command would add."""
+    with ReplicatedDict(stopped):
+        done = run(str(stopped), "keys", "--timeout", "100ms")
+        assert done.exit_code == 6 and "give share=True there" in done.stderr
+    monkeypatch.setattr("replidict.command.local_node.user_id", lambda: -1)
+    done = run(str(stopped), "keys")
+    assert done.exit_code == 7 and "sudo -u" in done.stderr
