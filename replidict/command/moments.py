@@ -18,7 +18,7 @@ from replidict.archive.files import local_time
 from replidict.archive.replay import When
 from replidict.options import DURATION, parse_duration
 
-_AGO = re.compile(rf"({DURATION}),? ago")
+_AGO = re.compile(rf"(?!.*ms)({DURATION}),? ago")  # whoever types "5ms ago" probably means minutes
 # File names can't have colons on every system, so they often have 14-05 for 14:05.
 _DASHED = re.compile(r"(\d{4}-?\d\d-?\d\d)([^\d+])(\d\d-\d\d(?:-\d\d)?)(?![\d:])(.*)")
 _CLOCK = re.compile(
