@@ -1,0 +1,167 @@
+"""Whichever of a member's files is damaged, the member is intact or refuses to start (guarantee: Fail-stop).
+
+`REPLIDICT_DAMAGE_SEEDS` sets how often each kind of damage is done to each file.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from replidict import Options, StorageError
+from replidict.node import backups
+from replidict.storage.directory import FILE_NAME
+from replidict.version import LEVEL
+from tests.support.clusters import STEADY, cluster, node_of, open_member, standing_still, wait_until
+from tests.support.storage import FRAME, WAL, in_memory, rig, written
+
+SEEDS = int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1"))
+
+Files = dict[str, bytes]
+"""The content of each file in a directory, by its relative path."""
+
+
+def files_in(directory: Path, read: Callable[[Path], bytes] = Path.read_bytes) -> Files:
+    files = {}
+    for path in filter(Path.is_file, sorted(directory.rglob("*"))):
+        with suppress(FileNotFoundError):  # the history's thread has renamed it
+            files[str(path.relative_to(directory))] = read(path)
+    return files
+
+
+@contextmanager
+def noting_syncs(directory: Path) -> Iterator[dict[int, bytes]]:
+    """Yield what each file in a directory held when Python last synced it, by its inode."""
+    synced = {}
+    fsync = os.fsync
+
+    def noting_fsync(descriptor: int) -> None:
+        fsync(descriptor)
+        inode = os.fstat(descriptor).st_ino
+        for folder, _, _ in os.walk(directory):
+            for entry in os.scandir(folder):
+                if entry.inode() == inode and entry.is_file():
+                    synced[inode] = Path(entry).read_bytes()
+
+    with mock.patch("os.fsync", noting_fsync):
+        yield synced
+
+
+@dataclass
+class Member:
+    """The first of three members. Its peers are gone, so they can't give it back what it loses."""
+
+    path: Path
+    addresses: list[str]
+    content: dict[str, bytes]
+    files_after: dict[str, Files]
+
+    def start_with(self, files: Files) -> tuple[Any, ...]:
+        """Start the member with these files. Returns its dict, identity, vote and log, or raises `StorageError`."""
+        shutil.rmtree(self.path)
+        for name, data in files.items():
+            (self.path / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (self.path / name).write_bytes(data)
+        open_member(self.path.parent, self.addresses, 0, options=STEADY).close()
+        with rig(self.path) as stored:
+            return stored.content(), stored.store.identity, stored.everything()
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[Member]:
+    """A member with a snapshot, a history and large values. Its latest writes are only in the write-ahead log."""
+    rng = random.Random(0)
+    with in_memory() as root:
+        path = root / "n0"
+        with (
+            mock.patch.object(backups, "POLL_INTERVAL", 0.05),
+            noting_syncs(path) as synced,
+            cluster(root, options=Options(log_retain=20)) as nodes,
+        ):
+            d = nodes[0]
+            wait_until(lambda: d.status().feature_level == LEVEL, "the level has risen")
+            d["large"] = rng.randbytes(20_000)
+            while not node_of(d).store.log.start.index:
+                d[f"early/{rng.randrange(200)}"] = rng.randbytes(200)
+            wait_until(lambda: any(path.glob("snapshots/*.db")), "there is a snapshot")
+            wait_until(lambda: node_of(d).call_and_wait(node_of(d).store.checkpoint), "the write-ahead log is copied")
+            for number, size in enumerate([200, 20_000, 200, 200, 200]):
+                d[f"late/{number}"] = rng.randbytes(size)
+            addresses = [node.status().address for node in nodes]
+            content = dict(d)
+            with standing_still(d):
+                killed = files_in(path)
+                cut = files_in(path, lambda file: synced.get(file.stat().st_ino, b""))
+            cut |= {name: killed[name] for name in (FILE_NAME, WAL)}  # SQLite has synced these itself
+        yield Member(path, addresses, content, {"close": files_in(path), "kill": killed, "power cut": cut})
+
+
+def damaged_versions(name: str, data: bytes) -> Iterator[tuple[str, bytes | None]]:
+    """Yield the description of a damage, and what it leaves of a file."""
+    yield "removed", None
+    if not data:
+        return
+    yield "emptied", b""
+    yield "zeroed", bytes(len(data))
+    # Aim at the bytes that mean something.
+    used = written(data) if name == WAL else data
+    offsets = [offset for offset, byte in enumerate(used) if byte] or [0]
+    for seed in range(SEEDS * (5 if name in (FILE_NAME, WAL) else 1)):
+        rng = random.Random(seed)
+        offset = rng.choice(offsets)
+        yield f"truncated at {offset}", data[:offset]
+        yield f"flipped at {offset}", overwritten(data, offset, bytes([data[offset] ^ 1 << rng.randrange(8)]))
+        size = rng.choice([512, 4096])
+        start = offset - offset % size
+        yield f"{size} bytes zeroed at {start}", overwritten(data, start, bytes(size))
+
+
+def overwritten(data: bytes, offset: int, new: bytes) -> bytes:
+    return (data[:offset] + new + data[offset + len(new) :])[: len(data)]
+
+
+def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
+    """If the damage to a write-ahead log may look like a torn write, return the log without the damaged transactions.
+
+    That is so inside the last transaction, and in the frame before it, which alone separates the last two.
+    """
+    if damaged is None or len(damaged) < len(wal):
+        return None
+    commits = [start for start in range(32, len(written(wal)), FRAME) if any(wal[start + 4 : start + 8])]
+    if not damaged.startswith(wal[: commits[-2]]):
+        return None
+    end = max(start + FRAME for start in commits if damaged.startswith(wal[: start + FRAME]))
+    return wal[:end].ljust(len(wal), b"\0")
+
+
+@pytest.mark.parametrize("ending", ["close", "kill", "power cut"])
+def test_a_damaged_member_is_intact_or_refuses(member: Member, ending: str) -> None:
+    """Each file is flipped, zeroed, truncated and removed. A member that starts has forgotten nothing, unless the
+    damage follows a power cut and looks like a torn write."""
+    files = member.files_after[ending]
+    intact = member.start_with(files)
+    assert intact[0] == member.content
+    needed = set()
+    unnoticed = []
+    for name, data in files.items():
+        others = {other: files[other] for other in files if other != name}
+        for damage, left in damaged_versions(name, data):
+            allowed = [intact]
+            if ending == "power cut" and name == WAL and (torn := as_if_torn(data, left)):
+                allowed.append(member.start_with(others | {WAL: torn}))
+            try:
+                if member.start_with(others if left is None else others | {name: left}) not in allowed:
+                    unnoticed.append(f"{name}: {damage}")
+            except StorageError:
+                needed.add(name)
+    assert not unnoticed, "\n".join(unnoticed)
+    assert needed == {FILE_NAME, WAL} & files.keys(), "a member can do without its other files"
