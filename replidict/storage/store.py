@@ -337,7 +337,7 @@ class Store:
         # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
             self._step_table()
-            while self.table.bytes_behind > state_table.GATHER_BYTES:
+            while self.table.bytes_behind > self.table.most_bytes:
                 keep_alive()
                 self._step_table()
 
