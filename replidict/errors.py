@@ -143,6 +143,8 @@ class StorageError(ReplidictError):
     Repair the disk and open the directory again, or remove the member and add a new one with an empty directory.
 
     There are two exceptions, in which plain reads still work: see `Status.read_only` and `Status.stuck_on`.
+
+    If a write was in flight when the storage failed, its error is also an `OutcomeUnknown`.
     """
 
 
@@ -272,6 +274,11 @@ class DamagedStorageError(StorageError):
     """Which file is damaged and how, without the advice."""
 
 
+@_internal
+class StorageOutcomeUnknown(StorageError, OutcomeUnknown):
+    """The node's storage failed while this write was in flight. The other members may still apply it."""
+
+
 BY_NAME = {
     name: kind for name, kind in globals().items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
 }
@@ -283,6 +290,7 @@ _RELEASED_TEXTS: dict[type[ReplidictError], str] = {
     ValueTooLarge: r"a value (?:has|of) [\d,]+ bytes",
     TooLarge: r"a key (?:has|of) [\d,]+ bytes|a prefix is longer than",
     QuotaFull: "the quota of the keys that begin with ",
+    StorageOutcomeUnknown: "this write had been sent, and may or|.*this node stopped before it learned the outcome",
     WrongSecret: ".* were given different secrets",
 }
 """How the messages of each internal subclass begin. Earlier releases rely on these texts, so they can't change."""
@@ -306,6 +314,11 @@ def removed(address: str) -> RemovedError:
         f"{address} was removed from its cluster: it has stopped, and its directory can no longer be used. Use "
         "the remaining nodes; to bring this one back, give it an empty directory and join= or discover="
     )
+
+
+def outcome_unknown(failure: ReplidictError, text: str) -> OutcomeUnknown:
+    """Return the error for a write that was in flight when its node stopped because of `failure`."""
+    return StorageOutcomeUnknown(text) if isinstance(failure, StorageError) else OutcomeUnknown(text)
 
 
 def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:

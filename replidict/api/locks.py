@@ -21,6 +21,7 @@ from replidict.errors import (
     NotCommitted,
     OutcomeUnknown,
     ReplidictError,
+    StorageError,
     brief,
     counted,
     waits_for_itself,
@@ -196,6 +197,8 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
         return
     try:
         was_held = result_of(write)
+    except StorageError:  # it may be an `OutcomeUnknown`, too
+        raise
     except OutcomeUnknown:
         # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return

@@ -33,6 +33,7 @@ from replidict.errors import (
     NotCommitted,
     OutcomeUnknown,
     ReplidictError,
+    StorageError,
     brief,
     raise_copy,
     waits_for_itself,
@@ -193,11 +194,10 @@ class _Keeper:
                 result = result_of(write)
             except LeaseLost:
                 self._copy.leases.expire(lease, "according to the log, it has ended")
-            except OutcomeUnknown:
-                pass
             except ReplidictError as error:
-                self._refused(error, served)
-                return
+                if isinstance(error, StorageError) or not isinstance(error, OutcomeUnknown):
+                    self._refused(error, served)
+                    return
             else:
                 self._stored, self._stored_with, self._is_taken_over = put, lease, result is False
                 self._seen_at = self._copy.revision

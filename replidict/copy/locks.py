@@ -34,7 +34,14 @@ from replidict.copy.interfaces import Consensus
 from replidict.copy.key_ranges import PAUSES
 from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
 from replidict.copy.proposals import Proposals, Write, result_of
-from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError, TooManyRequests
+from replidict.errors import (
+    LeaseLost,
+    LockLost,
+    OutcomeUnknown,
+    ReplidictError,
+    StorageError,
+    TooManyRequests,
+)
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import REQUESTS_MAX
 from replidict.machine.queues import key_of
@@ -397,7 +404,7 @@ class LockRequests:
                 request.error = request.lease.refusal
             elif isinstance(error, LeaseLost):
                 self._leases.expire(request.lease, "according to the log, it has ended")
-            elif isinstance(error, OutcomeUnknown):
+            elif isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError):
                 self.withdraw(request)
             else:
                 request.error = error

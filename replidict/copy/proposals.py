@@ -52,9 +52,9 @@ from replidict.errors import (
     OutcomeUnknown,
     QuotaFull,
     ReplidictError,
-    StorageError,
     TooLarge,
     ValueTooLarge,
+    outcome_unknown,
     raise_copy,
     received_class,
 )
@@ -651,8 +651,7 @@ class Proposals:
         """Fail all writes, because the node is stopping. Writes that were never sent get the error `failure`. Writes in
         flight get an error saying that they may have been applied."""
         self.refuse(failure)
-        kind = StorageError if isinstance(failure, StorageError) else OutcomeUnknown
-        unknown = kind(f"this write had been sent, and may or may not be applied: {failure}")
+        unknown = outcome_unknown(failure, f"this write had been sent, and may or may not be applied: {failure}")
         while self._queue:
             try:
                 self._refuse([self._queue.popleft()], failure)

@@ -26,6 +26,8 @@ from replidict.errors import (
     RemovedError,
     ReplidictError,
     SecurityError,
+    StorageError,
+    outcome_unknown,
     raise_copy,
     waits_for_itself,
 )
@@ -175,15 +177,16 @@ class ClusterAdmin:
 
         try:
             return self._ask(ask, deadline)
-        except ClosedError as error:
+        except (ClosedError, StorageError) as error:
             leaves = isinstance(change, RemoveMember) and engine.state.member_at(change.address) == engine.state.address
             if leaves and isinstance(error, RemovedError):
                 return "done", ""
             if not begun and not lost:
                 raise
-            raise OutcomeUnknown(
+            raise outcome_unknown(
+                error,
                 self._explain(change, "this node stopped before it learned the outcome, so it may or may not be made")
-                + f": check the members on another node ({error})"
+                + f": check the members on another node ({error})",
             ) from error
         except NotCommitted:  # the node was too busy to ask
             if lost:

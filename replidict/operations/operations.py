@@ -24,6 +24,7 @@ from replidict.errors import (
     NotCommitted,
     OutcomeUnknown,
     ReplidictError,
+    StorageError,
     brief,
 )
 from replidict.machine import commands as cmd
@@ -688,7 +689,8 @@ def _removal(operation: cmd.Remove) -> Prepared:
 
 def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
     """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
-    if isinstance(error, AccessDenied | DictFull | DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
+    keeps_class = isinstance(error, AccessDenied | DictFull | DiskFull | StorageError)
+    if keeps_class or not isinstance(error, NotCommitted | OutcomeUnknown):
         return type(error)(f"{error}; {so_far}")
     others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
     pause = blame_pause(seconds, "timeout=")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from replidict.copy.calls import Prepared, why_unanswered
 from replidict.copy.queries import Find, Pairs, ReadEntries, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import NotCommitted, OutcomeUnknown, brief
+from replidict.errors import NotCommitted, OutcomeUnknown, StorageError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key, encode_key
 from replidict.machine.coordination import PIECE
@@ -27,6 +27,8 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
         adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if first.rows else first.revision), len(prefix) + 16)
         try:
             yield from waiter.write(adopt, seconds)
+        except StorageError:  # it may be an `OutcomeUnknown`, too
+            raise
         except OutcomeUnknown:
             raise NotCommitted(f"nothing was done, because {why_unanswered(copy, seconds)}") from None
     copy.note_series(prefix)
