@@ -19,11 +19,12 @@ from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 
-from replidict.archive.files import SnapshotFile, format_time, parse_time
+from replidict.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.archive.places import Folder
 from replidict.archive.urls import without_credentials
+from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
-from replidict.storage import schema
+from replidict.storage import schema, snapshot
 from replidict.storage.atomic_files import private
 from replidict.storage.damage import FAILURES
 
@@ -90,6 +91,27 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
 def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
     """Return those of the `automatic_snapshots` that the node with these ids has taken, or may have."""
     return [file for file, node_id in automatic_snapshots(directory) if not node_id or node_id in ids]
+
+
+def check_file(folder: Folder, file: SnapshotFile | SegmentFile, look_up: snapshot.LookUp = snapshot.nothing) -> None:
+    """Read a whole snapshot or segment. Raises `StorageError` if it is damaged or can't be read."""
+    if isinstance(file, SegmentFile):
+        read_segment(folder, file)
+    else:
+        snapshot.check(folder.path / file.name, look_up)
+
+
+def damage_in_history(directory: Path) -> list[str]:
+    """Check the snapshots and segments of a stopped node, and describe the damaged ones. Raises `OSError`."""
+    files: list[SnapshotFile | SegmentFile] = [file for file, _ in automatic_snapshots(directory)]
+    files += listing(f"{HISTORY}/{name}" for name in Folder(directory / HISTORY).names()).segments
+    found = []
+    for file in files:
+        try:
+            check_file(Folder(directory), file)
+        except StorageError as error:
+            found.append(str(error))
+    return found
 
 
 class CommitMark:

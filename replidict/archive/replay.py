@@ -26,7 +26,7 @@ from replidict.archive import value_file
 from replidict.archive.files import Owner, SnapshotFile, local_time
 from replidict.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.archive.stamps import Stamp, stamp_of
-from replidict.errors import HistoryLost, StorageError, brief
+from replidict.errors import HistoryLost, StorageError, brief, counted
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
@@ -288,6 +288,14 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
         raise history_lost(source, codec, what)
     replay = Replay(source, base, codec, progress)
     replay.run(index)
+    if source.damage is not None and source.damage.may_lack_writes and replay.is_at_end:
+        keys = len(replay.items)
+        replay.discard()
+        raise StorageError(
+            f"{source.damage.text}. Because of this damage, the last state that can be saved is {replay.describe()}, "
+            f"with {counted(keys, 'key')}. Any later writes are missing from it. If no other member, archive or backup "
+            f"has more, repeat this with --at {replay.revision}, or give that revision in Python"
+        )
     return replay if when is None else replay.before_rise()
 
 

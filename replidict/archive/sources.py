@@ -7,6 +7,7 @@ import os
 import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
+from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,11 +35,11 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
-from replidict.storage.damage import FAILURES
+from replidict.storage.damage import FAILURES, is_damage
 from replidict.storage.database import check_format
-from replidict.storage.directory import check_sqlite
+from replidict.storage.directory import DIVERGED, SUPERSEDED, check_sqlite, read_note
 from replidict.storage.log import log_rows
-from replidict.storage.offline import readable
+from replidict.storage.offline import Finding, find_damage, readable
 from replidict.storage.state_table import load_state
 
 logger = Logger(__name__)
@@ -137,6 +138,9 @@ class Contents:
     """The files of an archive. Reading one raises `StorageError`, which is caused by a `FileNotFoundError` if the file
     has been deleted since."""
 
+    damage: Finding | None = None
+    """What is wrong with the database, if this is a node's directory."""
+
     def __init__(self, place: ArchivePlace, files: Files) -> None:
         """Raises `StorageError` if there are no files."""
         self.place, self.name = place, str(place)
@@ -219,34 +223,56 @@ class _NodeContents(Contents):
     """A node's directory, whether or not the node runs. The committed end of its Raft log counts as a segment. If no
     snapshot leads there, its state table counts as one.
 
-    The database is read only through SQLite: closing any other descriptor of it would release the locks of a node in
-    this process.
+    If the database is damaged, this has what can still be read.
     """
 
     def __init__(self, path: Path) -> None:
         self._path, self._tail = path, list[Entry]()
         self._table: Loaded | None = None
         file = path / FILE_NAME
-        if not file.exists():  # the history may be all that is left
-            newest = max((path / HISTORY).iterdir(), key=lambda each: each.stat().st_mtime, default=path / HISTORY)
-            alone = len([*(path / HISTORY).iterdir()]) == 1
-            snapshots = [each for each, node_id in automatic_snapshots(path) if alone or node_id == newest.name]
-            super().__init__(Folder(path), Files(snapshots, self._segments(newest.name)))
+        if not file.exists():
+            super().__init__(Folder(path), self._history_alone())
+            logger.warning("%s is missing, so only the history is read, which lacks the latest writes", file)
             return
         try:
+            self.damage = find_damage(path)
             with ExitStack() as ends:
                 db = self._connect(ends)
-                files = self._read(db)
-                cluster_id = schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id
-                has_rows = schema.has_system_rows(schema.format_of(db))
-                rows = dict(db.execute("SELECT name, data FROM kept WHERE name = 'identity'")) if has_rows else {}
-        except (KeyError, schema.Damage, *FAILURES) as error:
-            raise StorageError(
-                f"{file}: can't be read: {error}. To use the history without its newest changes, make a copy of the "
-                "directory that lacks this file"
-            ) from error
+                files, owner = self._read(db), _owner_of(db)
+        except (KeyError, TypeError, schema.Damage, *FAILURES) as error:
+            text = f"{file}: can't be read: {error}"
+            if not is_damage(error):
+                raise StorageError(
+                    f"{text}. To use the history without its newest changes, make a copy of the directory that lacks "
+                    "this file"
+                ) from error
+            self.damage = Finding(text, may_lack_writes=True)
+            files, owner = self._history_alone(), Owner()
+            if not any(files):
+                raise StorageError(
+                    f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
+                    "archive or a backup"
+                ) from error
         super().__init__(Folder(path), files)
-        self.owner = Owner(identity_in(rows), cluster_id)
+        self.owner = owner
+        self._warn()
+
+    def _warn(self) -> None:
+        """Log why a node would not start from this directory as it is."""
+        if self.damage is not None:
+            cost = "the latest writes may be missing" if self.damage.may_lack_writes else "that part is not used"
+            logger.warning("%s. The file is damaged, so %s", self.damage.text, cost)
+        for name in (DIVERGED, SUPERSEDED):
+            if (note := self._path / name).exists():
+                logger.warning("%s may differ from its cluster's data. %s", self._path, read_note(note))
+
+    def _history_alone(self) -> Files:
+        """Return the files that can be used without the database."""
+        histories = sorted(self._path.glob(f"{HISTORY}/*"), key=lambda each: each.stat().st_mtime)
+        newest = histories[-1].name if histories else ""
+        found = automatic_snapshots(self._path)
+        snapshots = [each for each, node_id in found if len(histories) <= 1 or node_id == newest]
+        return Files(snapshots, self._segments(newest))
 
     @override
     def check_owner(self, owner: Owner, where: str) -> None:
@@ -275,13 +301,19 @@ class _NodeContents(Contents):
             self._committed(db, metadata, marked),
         )
         (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
+        if self.damage is not None and self.damage.may_lack_writes:
+            end = inf  # the history may have what the log has lost
         segments = [each for each in self._segments(ids[-1]) if each.first <= end]
         snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
         after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
-        rows = log_rows(db, schema.format_of(db), after + 1, committed)
-        self._tail = [Entry(*row[:3]) for row in schema.checked(rows, schema.log_crc, "log entry {}")]
-        if len(self._tail) < committed - after:
-            raise schema.Damage(f"some of the log entries {after + 1} to {committed} are missing")
+        self._tail = _intact_entries(db, after, committed)
+        if after + len(self._tail) < applied.index:  # continue from the state table, which includes the damaged entry
+            self._note_damaged(after + len(self._tail) + 1, may_lack_writes=False)
+            start = after = applied.index
+            self._tail = _intact_entries(db, after, committed)
+        if after + len(self._tail) < committed:
+            committed = after + len(self._tail)
+            self._note_damaged(committed + 1, may_lack_writes=True)
         if self._tail:
             segments = [*segments, SegmentFile(FILE_NAME, after + 1, committed, latest_time(self._tail))]
             segments.sort(key=lambda each: each[1:])
@@ -291,13 +323,15 @@ class _NodeContents(Contents):
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
 
+    def _note_damaged(self, index: int, *, may_lack_writes: bool) -> None:
+        if self.damage is None or may_lack_writes:
+            self.damage = Finding(f"{self._path / FILE_NAME}: log entry {index} can't be read", may_lack_writes)
+
     def _committed(self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int]) -> int:
         """Return the index of the last entry that is known to be committed."""
         last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
         members: schema.Members = metadata["members"]
-        own: schema.Identity = metadata["identity"]
-        ids = [members.node_ids.get(name, name) for name in (*members.voters, *members.learners)]
-        if ids in ([own.node_id], [own.address]):
+        if members.is_only_voter(metadata["identity"]) and not members.learners:
             changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
             if db.execute(changes, (members.index, *cmd.CONFIGURATIONS)).fetchone() is None:
                 known = last  # the only member commits whatever it has stored
@@ -330,6 +364,31 @@ class _NodeContents(Contents):
                 return _load_table(db, applied)
         except (KeyError, schema.Damage, *FAILURES) as error:
             raise StorageError(f"{self._path / FILE_NAME}: can't be read: {error}") from error
+
+
+def _owner_of(db: sqlite3.Connection) -> Owner:
+    """Return the cluster of a node's file. Its identity is left out if that row is damaged."""
+    rows: dict[str, bytes] = {}
+    if schema.has_system_rows(schema.format_of(db)):
+        found = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
+        rows = {name: data for name, data, crc in found if crc == schema.named_row_crc(name, data)}
+    return Owner(identity_in(rows), schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id)
+
+
+def _intact_entries(db: sqlite3.Connection, after: int, last: int) -> list[Entry]:
+    """Return the log entries after `after`, up to `last` or to the first one that is damaged or missing."""
+    entries: list[Entry] = []
+    try:
+        rows = schema.checked(log_rows(db, schema.format_of(db), after + 1, last), schema.log_crc, "log entry {}")
+        with closing(rows):
+            for index, term, command, _ in rows:
+                if index != after + 1 + len(entries):
+                    break
+                entries.append(Entry(index, term, command))
+    except (schema.Damage, sqlite3.Error) as error:
+        if not is_damage(error):
+            raise
+    return entries
 
 
 def _load_table(db: sqlite3.Connection, applied: schema.Applied) -> Loaded:

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from contextlib import nullcontext, redirect_stdout
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +15,7 @@ import msgspec
 
 from replidict.archive.checking import check_archive
 from replidict.archive.files import Owner, listing, local_time
-from replidict.archive.node_files import noted_archive
+from replidict.archive.node_files import damage_in_history, noted_archive
 from replidict.archive.parts import restore_command
 from replidict.archive.places import Folder
 from replidict.archive.replay import describe_state, reading, state_at
@@ -93,7 +94,7 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
         _show_backup(check(data), as_json)
         return
     with locked(data):
-        found = inspect(data, entries)
+        found = _with_history_checked(inspect(data, entries))
     if as_json:
         print_json(_as_dict(found))
     else:
@@ -116,6 +117,15 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
         raise RemovedError(f"{data} must not be opened again. {why}")
     if found.removed:
         raise removed(found.identity.address)
+
+
+def _with_history_checked(found: Inspected) -> Inspected:
+    """Add the damage that would not stop the node, but may prevent an undo."""
+    others = [each for each in (found.needless_damage, *damage_in_history(found.path)) if each]
+    if not others:
+        return found
+    verdict = found.damage or "the dict is intact, but some earlier states can't be restored. Check the disk:"
+    return replace(found, damage="\n".join([verdict, *others]))
 
 
 def _show_archive(location: str, as_json: bool) -> None:

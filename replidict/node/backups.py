@@ -107,12 +107,12 @@ class Backups:
         self._prepare()
         try:
             look_up = self._look_up_for(temporary, wanted)
-            with self._source(temporary) as source, self._reading():
+            with self._source(temporary) as source, self.reading():
                 snapshot.copy(source, temporary, self._origin(), look_up=look_up)
             sync(temporary)
             return snapshot.check(temporary, look_up)
         except (StorageError, *FAILURES) as error:
-            self._check_open()
+            self.check_open()
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._end_if_damaged()
             raise not_made(target, error) from error
@@ -195,12 +195,12 @@ class Backups:
         on_own_disk = not self.files_lost and directory.stat().st_dev == self._directory.stat().st_dev
         synced = 0
         if on_own_disk:
-            with self._reading(), closing(sqlite3.connect(self._node.store.uri, uri=True)) as db:
+            with self.reading(), closing(sqlite3.connect(self._node.store.uri, uri=True)) as db:
                 _check_room(directory, used_bytes(db))
 
         def look_up() -> None:
             nonlocal synced
-            self._check_open()
+            self.check_open()
             wanted()
             written = temporary.stat().st_size
             if written - synced >= SYNC_BYTES:
@@ -211,17 +211,17 @@ class Backups:
 
         return look_up
 
-    def _check_open(self) -> None:
+    def check_open(self) -> None:
         """Raise the error that stopped the node, if it has stopped."""
         if self._ended is not None:
             raise_copy(self._ended)
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
+    def reading(self) -> Iterator[None]:
         """Keep the node from closing its file during this block."""
         self._readers.append(get_ident())
         try:
-            self._check_open()  # check after registering, because `end` sets `_ended` before it looks for readers
+            self.check_open()  # check after registering, because `end` sets `_ended` before it looks for readers
             yield
         finally:
             self._readers.remove(get_ident())
@@ -236,10 +236,10 @@ class Backups:
         failed on corrupt data, which may be in either the node's own file or the new backup."""
         store = self._node.store
         try:
-            with self._reading():
+            with self.reading():
                 snapshot.check_source(store.uri)
         except StorageError as error:
-            self._check_open()
+            self.check_open()
             self._node.call(partial(raise_copy, error))
             raise
 
@@ -304,9 +304,16 @@ class Automatic(HelperThread):
         for file in self._kept():
             # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
             if file.index > store.log.last_index:
-                with suppress(OSError):
+                try:
                     (directory / file.name).rename(directory / file.name.replace(".db", ".ahead.db"))
+                except OSError as error:
+                    logger.warning("%s has writes that the node has lost, so move it away: %s", file.name, error)
         self._own = self._kept()
+
+    @property
+    def files(self) -> list[SnapshotFile]:
+        """This node's snapshots, oldest first."""
+        return self._own
 
     @property
     def indexes(self) -> list[int]:

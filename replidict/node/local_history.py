@@ -25,7 +25,7 @@ from functools import partial
 from operator import attrgetter
 from pathlib import Path
 
-from replidict.archive.files import SegmentFile, encode_segment, listing, read_segment
+from replidict.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
 from replidict.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
 from replidict.archive.places import UNFINISHED, Folder, make_folder
 from replidict.errors import ReplidictError, StorageError
@@ -70,6 +70,7 @@ class LocalHistory:
         self._writer = Workers(f"{OWN_THREADS}history", 1)
         self._mark: CommitMark | None = None
         self._written = 0  # the index up to which the history no longer needs the Raft log
+        self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
         self._has_failed = False  # until a segment was written with room to spare
         if not self._is_on:
             shutil.rmtree(directory / HISTORY, ignore_errors=True)
@@ -124,6 +125,20 @@ class LocalHistory:
     def join(self, timeout: float) -> None:
         """Wait until no segment is being written, for at most `timeout` seconds."""
         self._writer.join(timeout)
+
+    # -- for the background check -------------------------------------------------------------------------------------
+
+    def files(self) -> list[SnapshotFile | SegmentFile]:
+        """Return the snapshots and segments, with names that are relative to the node's directory."""
+        prefix = f"{HISTORY}/{self._folder.path.name}"
+        segments = [file._replace(name=f"{prefix}/{file.name}") for file, _ in self._segments.copy()]
+        return [*self._automatic.files, *segments]
+
+    def continue_after(self, damaged: SnapshotFile | SegmentFile) -> None:
+        """Take a snapshot, unless later states can already be restored without this file."""
+        index = damaged.last if isinstance(damaged, SegmentFile) else damaged.index + 1
+        self._intact_from = max(self._intact_from, index)
+        self._automatic.ask(self._lacks_snapshot)
 
     # -- for the uploader ---------------------------------------------------------------------------------------------
 
@@ -239,6 +254,8 @@ class LocalHistory:
         if self._has_failed:
             return False
         newest = max(self._automatic.indexes, default=0)
+        if newest < self._intact_from <= self._node.engine.state.last_applied:
+            return True
         reached, size = self._store.log.start.index, 0
         for file, file_size in reversed(self._segments.copy()):
             if file.last > newest:

@@ -113,7 +113,7 @@ class RaftNode(DictCopy, EngineListener):
         self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
-        store.finish_edits()
+        store.finish_opening()
         self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
         self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
         self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)

@@ -34,6 +34,7 @@ from replidict.machine.codec import Codec
 from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
 from replidict.node.archiving import Archiving
 from replidict.node.backups import Automatic, Backups
+from replidict.node.file_check import FileCheck
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.node.upload_origin import NodeOrigin
@@ -184,6 +185,9 @@ class NodeRunner(ThreadRunner):
             cleanup.callback(self.history.stop)
             self.node.recover()
             self.history.begin()
+            self.file_check = FileCheck(
+                self.node, self.backups, self.history, self.path, options.scrub_bytes_per_second
+            )
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
             self._codec = codec
@@ -387,6 +391,7 @@ class NodeRunner(ThreadRunner):
         # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
         self._automatic.join(self._stuck_after)
         self.history.join(self._stuck_after)
+        self.file_check.join(self._stuck_after)
         for part in (*self._helpers, *self._request_handlers, self._attached, self._connected):
             if part is not None and part is not self._automatic:
                 part.join()
@@ -441,6 +446,7 @@ class NodeRunner(ThreadRunner):
             handler.close()
         self.backups.end(error)
         self.history.stop()
+        self.file_check.stop()
 
     @override
     def _release(self) -> None:
@@ -461,6 +467,7 @@ class NodeRunner(ThreadRunner):
             )
         )
         self.history.stop()
+        self.file_check.stop()
         _of_parents.append(self.node)
 
 

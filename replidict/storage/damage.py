@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shlex
 import sqlite3
 from pathlib import Path
@@ -63,3 +64,10 @@ def is_damage(error: BaseException) -> bool:
     if isinstance(error, sqlite3.Error):
         return sqlite_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
     return not isinstance(error, OSError)
+
+
+def is_io_error(error: BaseException) -> bool:
+    """Whether this error means that the disk is failing."""
+    if isinstance(error, sqlite3.Error):
+        return sqlite_code(error) == sqlite3.SQLITE_IOERR
+    return isinstance(error, OSError) and error.errno == errno.EIO

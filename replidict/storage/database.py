@@ -88,7 +88,7 @@ def path_of(uri: str) -> Path:
 def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnection:
     """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
     check_outside(file, synced=durability == "fsync" and not is_unsynced(file.parent))
-    with _refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
+    with refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
         free, reserve = disk_space.reserve_of(file.parent)
         if free - ballast.size(file.parent) < reserve:
             ballast.release(file.parent)  # even reading needs room for SQLite's index; `Store` takes back the rest
@@ -202,7 +202,7 @@ def check_outside(file: Path, *, synced: bool) -> None:
 
     The file's node must not be running in this process, because closing the file drops SQLite's locks on it.
     """
-    with _refusing(file):
+    with refusing(file):
         with file.open("rb") as raw:
             header = raw.read(100)
         if header[:16] != b"SQLite format 3\0":
@@ -237,7 +237,7 @@ def check_format(version: int, file: Path) -> None:
 
 def check_inside(db: sqlite3.Connection, file: Path) -> None:
     """Check a node's file with SQLite's own integrity checks. Raises `StorageError` if it is damaged."""
-    with _refusing(file):
+    with refusing(file):
         # `quick_check` does not compare indexes with their tables. So the tables with an index, which are small, are
         # checked in full.
         indexed = ["fact", *(["large_state"] if schema.has_large(schema.format_of(db)) else [])]
@@ -248,7 +248,8 @@ def check_inside(db: sqlite3.Connection, file: Path) -> None:
 
 
 @contextmanager
-def _refusing(file: Path) -> Iterator[None]:
+def refusing(file: Path) -> Iterator[None]:
+    """Turn the errors of a block that opens a node's file into a `StorageError` with the right advice."""
     try:
         yield
     except FAILURES as error:

@@ -9,11 +9,13 @@ Rules:
    locked is still at its path, both after locking it and regularly afterwards.
 3. A process can hand the lock over to another one by sending it the file descriptors, because `flock` locks belong to
    open files and not to processes.
+4. To find out whether a node runs, a reader locks the file for a moment. A node that is starting waits for that.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,6 +30,21 @@ logger = Logger(__name__)
 
 NAME = "lock"
 LOCK_ADVICE = f"Never remove `{NAME}`: it is not stale, the system releases it when a process ends"
+
+
+READER_PAUSES = (0.001, 0.01, 0.05, 0.2)
+"""How long a node waits before each further attempt to lock the file, in seconds (rule 4)."""
+
+
+def is_locked(directory: Path) -> bool:
+    """Whether a process, possibly this one, has the node in this directory open (rule 4)."""
+    try:
+        with (directory / NAME).open("rb") as file:
+            lock(file.fileno(), shared=True)
+            unlock(file.fileno())
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 class _Locked:
@@ -59,7 +76,7 @@ class DirectoryLock:
             while not self._is_in_place():
                 while len(self._held) > 1:
                     self._held.pop().close()
-                self._hold(self._file, os.O_RDWR | os.O_CREAT)
+                self._hold_file()
         except BaseException:
             self.release()
             raise
@@ -68,6 +85,14 @@ class DirectoryLock:
     def descriptors(self) -> list[int]:
         """The file descriptors that hold the lock."""
         return [each.descriptor for each in self._held]
+
+    def _hold_file(self) -> None:
+        for pause in READER_PAUSES:
+            with suppress(BlockingIOError):
+                self._hold(self._file, os.O_RDWR | os.O_CREAT)
+                return
+            time.sleep(pause)
+        self._hold(self._file, os.O_RDWR | os.O_CREAT)
 
     def _hold(self, path: Path, flags: int, *, only_if_possible: bool = False) -> None:
         file = open_closed_in_child(lambda: _Locked(os.open(path, flags | BINARY, 0o600)))

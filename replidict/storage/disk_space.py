@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 
 from replidict.storage import ballast
+from replidict.storage.damage import is_io_error
 
 RESERVE = 8 * 1024 * 1024
 """The disk space that a node reserves for starting up, deleting keys and compacting the log, in bytes. Values may not
@@ -126,7 +127,7 @@ def _unless_out_of_reach() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno == errno.EIO:
+        if is_io_error(error):
             raise
 
 

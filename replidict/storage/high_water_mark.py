@@ -56,6 +56,11 @@ class HighWaterMark:
             error.filename = str(path)
             raise
 
+    @property
+    def is_readable(self) -> bool:
+        """Whether one of the slots is intact (rule 2)."""
+        return self._number > 0
+
     def _read(self, form: struct.Struct, offset: int) -> tuple[int, ...]:
         """Return the numbers at an offset, or zeros if they can't be read or their checksum is wrong."""
         data = read_at(self._descriptor, form.size + _CRC.size, offset)

@@ -142,14 +142,14 @@ class LargeValues:
         while self.waiting and self.waiting[-1].id >= first:
             self.waiting_bytes -= self.waiting.pop().length
 
-    def compact(self, last: int) -> None:
-        """Delete the large values of log entries up to `last`, except those that the state table refers to."""
+    def compact(self, first: int, last: int) -> None:
+        """Delete the large values of the entries `first` to `last`, except those that the state table refers to."""
         if not self._format.has_large:
             return
         self._db.execute(
             "DELETE FROM large_value WHERE id BETWEEN ? AND ? "
             "AND NOT EXISTS (SELECT 1 FROM large_state WHERE large_state.id = large_value.id)",
-            ids(self._log.start.index + 1, last),
+            ids(first, last),
         )
 
     # -- the state table --------------------------------------------------------------------------------------------

@@ -243,14 +243,14 @@ def load_log(
     applied: int,
     read: Callable[[int, int, int], list[Entry]],
 ) -> tuple[CachedLog, int]:
-    """Read and check the whole table. Returns the log and the highest commit index that is stored in the table. The
+    """Read and check all entries after `start`. Returns the log and the highest commit index stored with them. The
     log keeps the entries after `applied` in memory. Raises `Damage` if the table is damaged."""
     sizes: list[int] = []
     tail: list[Entry] = []
     committed = 0
     expected = start.index + 1
     last_term = start.term
-    for index, term, command, known in checked(log_rows(db, file_format), log_crc, "log entry {}"):
+    for index, term, command, known in checked(log_rows(db, file_format, expected), log_crc, "log entry {}"):
         if index != expected:
             raise Damage(f"log entry {expected} is missing (the next one is {index})")
         if term < last_term:

@@ -6,16 +6,19 @@ import datetime as dt
 import os
 import shutil
 import sqlite3
+import struct
+import sys
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.errors import DamagedStorageError, RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
@@ -23,12 +26,18 @@ from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.operating_system import lock
 from replidict.storage import atomic_files, directory, schema
-from replidict.storage.damage import FAILURES
-from replidict.storage.database import check_format, check_inside, check_outside, connect, is_unsynced
+from replidict.storage.damage import FAILURES, damaged, is_damage
+from replidict.storage.database import check_format, check_inside, check_log, check_outside, connect, is_unsynced
 from replidict.storage.directory import FILE_NAME, Directory, read_note
-from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.directory_lock import is_locked
+from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.log import log_rows
+from replidict.storage.snapshot import check_rows, nothing
 from replidict.storage.store import Store
+from replidict.storage.write_ahead_log import wal_of
+
+if TYPE_CHECKING:
+    from sqlite_utils import Database
 
 # -- inspection -------------------------------------------------------------------------------------------------------
 #
@@ -87,6 +96,9 @@ class Inspected:
     damage: str | None
     """Why the node would not start from this disk, or None."""
 
+    needless_damage: str | None
+    """Damage in log entries that the node will delete when it starts, or None."""
+
     refused_copy: str | None
     """Why the directory was refused as a copy of a member's, or None."""
 
@@ -97,7 +109,7 @@ class Inspected:
     """Why the node must not be opened again, or None."""
 
     marked: bool
-    """Whether there is a high-water mark. Without one, an old copy of the file can't be recognized."""
+    """Whether there is a readable high-water mark. Without one, an old copy of the file can't be recognized."""
 
     unsynced: bool
     """Whether acknowledged writes may have been lost in a power cut, for example because the node last ran with
@@ -174,31 +186,35 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     check_is_node(path)
     file, note, diverged = path / FILE_NAME, path / directory.SUPERSEDED, path / directory.DIVERGED
     try:
-        damage = None
+        damage = needless_damage = None
         try:
             check_outside(file, synced=not is_unsynced(path))
         except StorageError as error:
             damage = str(error)
-        sizes = [each.stat().st_size if each.exists() else 0 for each in (file, _wal(file))]
-        written = max(each.stat().st_mtime for each in (file, _wal(file), path / "mark") if each.exists())
+        sizes = [each.stat().st_size if each.exists() else 0 for each in (file, wal_of(file))]
+        written = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
         with ExitStack() as ends:
-            mark = None
-            if (path / "mark").exists():
-                mark = HighWaterMark(path / "mark", os.O_RDONLY)
-                ends.callback(mark.close)
+            mark = read_mark(path)
             db = ends.enter_context(
-                closing(sqlite3.connect(readable(file, ends, is_locked=True), uri=True, isolation_level=None))
+                closing(sqlite3.connect(readable(file, ends, has_lock=True), uri=True, isolation_level=None))
             )
+            tables = _tables_of(db)
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
                 number = schema.FIRST
             first, last_index, last_term, committed, entries = _log(db, number, metadata["log_start"], last)
             committed = max(committed, metadata["applied"].index)
-            settled, between = _configurations(db, metadata["members"], committed)
-            level = _level(db, committed)
+            settled, between = _configurations(tables, metadata["members"], committed)
+            level = _level(tables, committed)
             machine = StateMachine(DEFAULT_CODEC)
-            damage = damage or _damage(db, file, mark, machine)
+            if damage is None:
+                try:
+                    store = _checked_store(db, file, mark)
+                    store.load_into(machine)
+                    needless_damage = store.needless_damage and f"{file}: damaged: {store.needless_damage}"
+                except StorageError as error:
+                    damage = str(error)
             digest = machine.digested[1] or None
             if damage is None:
                 with suppress(StorageError):  # an entry of release 0.1.0 may need the program's codec
@@ -210,42 +226,78 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             refused_copy = why if directory.is_about_copy(why) else None
             damage = damage or (None if refused_copy else why or None)
             identity = metadata["identity"]
-            addresses = _addresses(db) | {identity.node_id: identity.address}
-    except (KeyError, *FAILURES) as error:
+            addresses = _addresses(tables) | {identity.node_id: identity.address}
+    except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
+        if damage is None and is_damage(error):
+            raise damaged(file, f"can't be read: {error}") from error
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
-        path, identity, metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
-        first, last_index, last_term, committed, entries,
-        written, sizes[0], sizes[1], level, digest, damage, refused_copy, addresses,
-        read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
-        metadata.get("recovered"), metadata.get("joined_at", 0),
-        machine.revision, machine.system_rows.get("identity", b"").decode(),
-    )  # fmt: skip
+        path=path,
+        identity=identity,
+        vote=metadata["vote"],
+        applied=metadata["applied"],
+        members=(settled, *between)[-1],
+        settled=settled,
+        between=between,
+        first_index=first,
+        last_index=last_index,
+        last_term=last_term,
+        committed=committed,
+        entries=entries,
+        written=written,
+        file_bytes=sizes[0],
+        wal_bytes=sizes[1],
+        feature_level=level,
+        digest=digest,
+        damage=damage,
+        needless_damage=needless_damage,
+        refused_copy=refused_copy,
+        addresses=addresses,
+        superseded=read_note(note) if note.exists() else None,
+        marked=mark is not None and mark.is_readable,
+        unsynced=is_unsynced(path),
+        recovered=metadata.get("recovered"),
+        joined_at=metadata.get("joined_at", 0),
+        last_revision=machine.revision,
+        origin=machine.system_rows.get("identity", b"").decode(),
+    )
 
 
-def _wal(file: Path) -> Path:
-    return Path(f"{file}-wal")
+def _tables_of(db: sqlite3.Connection) -> Database:
+    """Wrap a connection with sqlite-utils. Only the commands may call this, never a user's program.
+
+    sqlite-utils imports pandas and NumPy if they are installed. They are not needed here, take 100 MiB, and may be
+    broken, so they are hidden meanwhile.
+    """
+    hidden = [name for name in ("pandas", "numpy") if name not in sys.modules]
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None makes an import fail
+    try:
+        from sqlite_utils import Database
+    finally:
+        for name in hidden:
+            del sys.modules[name]
+    return Database(db, recursive_triggers=False, execute_plugins=False)
 
 
-def readable(file: Path, ends: ExitStack, *, is_locked: bool = False) -> str:
+def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
     """Return a URI with which SQLite can read this file without changing it (rule 1). Any files that are created for
-    this are removed when `ends` is closed, except those that a node may be using, unless its directory `is_locked`."""
+    this are removed when `ends` is closed, except those that a node may be using, unless the caller `has_lock`."""
     uri, shm = file.absolute().as_uri(), Path(f"{file}-shm")
-    if not _wal(file).exists():
+    if not wal_of(file).exists():
         return f"{uri}?immutable=1"
-    if is_locked and not os.path.lexists(shm):
+    if has_lock and not os.path.lexists(shm):
         ends.callback(atomic_files.remove, shm)
     try:
         with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as db:
             db.execute("PRAGMA schema_version").fetchone()
         return f"{uri}?mode=ro"
     except sqlite3.OperationalError as error:  # SQLite can't create the index here, or the file is damaged
-        if not is_locked and error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
+        if not has_lock and error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
             raise  # a node may be running, so a copy would be torn
     temporary = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
     copied = temporary / FILE_NAME
     try:
-        for source, target in ((file, copied), (_wal(file), _wal(copied))):
+        for source, target in ((file, copied), (wal_of(file), wal_of(copied))):
             shutil.copyfile(source, target)
     except OSError as error:
         raise StorageError(
@@ -266,22 +318,29 @@ def _log(
     return first, last_index, last_term, committed, entries
 
 
-def _addresses(db: sqlite3.Connection) -> dict[str, str]:
+def _addresses(tables: Database) -> dict[str, str]:
     """Return the addresses of the peers that have moved, or none if that row is damaged."""
     try:
-        return dict(
-            schema.read_metadata(db.execute("SELECT name, data FROM fact WHERE name = 'pins'"))["pins"].addresses
-        )
+        rows = tables.table("fact").rows_where("name = 'pins'")
+        return dict(schema.read_metadata((row["name"], row["data"]) for row in rows)["pins"].addresses)
     except (KeyError, *FAILURES):
         return {}
 
 
+def _commands(tables: Database, where: str, index: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the index and the command of the matching log entries, in order. Leaves out those that are damaged, or
+    whose large values are stored separately."""
+    for row in tables.table("log").rows_where(where, [index], order_by="idx"):
+        if row["crc"] == schema.log_crc(row["idx"], row["term"], row["command"], row["committed"]):
+            yield row["idx"], row["command"]
+
+
 def _configurations(
-    db: sqlite3.Connection, settled: schema.Members, committed: int
+    tables: Database, settled: schema.Members, committed: int
 ) -> tuple[schema.Members, list[schema.Members]]:
     """Return the last configuration that is known to be committed, and the later ones in the log."""
     between: list[schema.Members] = []
-    for index, command in db.execute("SELECT idx, command FROM log WHERE idx > ? ORDER BY idx", (settled.index,)):
+    for index, command in _commands(tables, "idx > ?", settled.index):
         decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
         if isinstance(decoded, cmd.Configuration):
             members = schema.Members.of(index, decoded)
@@ -292,26 +351,59 @@ def _configurations(
     return settled, between
 
 
-def _level(db: sqlite3.Connection, committed: int) -> int:
+def _level(tables: Database, committed: int) -> int:
     """Return the cluster's feature level, according to the state table and the committed entries in the log."""
-    if db.execute("SELECT 1 FROM sqlite_schema WHERE name = 'kept'").fetchone() is None:
+    kept = tables.table("kept")
+    if not kept.exists():
         return 1
-    row = db.execute("SELECT data FROM kept WHERE name = 'level'").fetchone()
-    levels = [1 if row is None else msgspec.msgpack.decode(row[0], type=int)]
-    for index, command in db.execute("SELECT idx, command FROM log WHERE idx <= ?", (committed,)):
+    levels = [1, *(msgspec.msgpack.decode(row["data"], type=int) for row in kept.rows_where("name = 'level'"))]
+    for index, command in _commands(tables, "idx <= ?", committed):
         if cmd.raises_level(command) and isinstance(decoded := cmd.decode_at(index, command), cmd.RaiseLevel):
             levels.append(decoded.level)
     return max(levels)
 
 
-def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, machine: StateMachine) -> str | None:
+def _checked_store(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None) -> Store:
+    """Check everything in an open file but the rows of the state. Raises `StorageError`."""
+    check_format(schema.format_of(db), file)
+    check_inside(db, file)
+    return Store(db, file.absolute().as_uri(), log_retain=0, mark=mark)
+
+
+class Finding(NamedTuple):
+    """Something that is wrong with a node's directory."""
+
+    text: str
+    may_lack_writes: bool
+    """Whether the log may end before the last write that the node acknowledged."""
+
+
+def find_damage(path: Path) -> Finding | None:
+    """Make the checks of a starting node, for a reader that doesn't lock the directory. Raises `StorageError` or one of
+    `FAILURES` if the files can't be read."""
+    found = _look_for_damage(path)
+    # A node that writes, starts or stops meanwhile can look damaged, but not in the same way every time.
+    return found if found and all(_look_for_damage(path) == found for _ in range(2)) else None
+
+
+def _look_for_damage(path: Path) -> Finding | None:
+    file, synced, is_running = path / FILE_NAME, not is_unsynced(path), is_locked(path)
     try:
-        check_format(schema.format_of(db), file)
-        check_inside(db, file)
-        Store(db, file.absolute().as_uri(), log_retain=0, mark=mark).load_into(machine)
-    except StorageError as error:
-        return str(error)
-    return None
+        if is_running:  # it checks the rest itself, but it may be about to refuse its log
+            check_log(file, synced=synced)
+            return None
+        check_outside(file, synced=synced)
+        mark = read_mark(path)
+        with ExitStack() as ends:
+            db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
+            db.execute("BEGIN")
+            store = _checked_store(db, file, mark)
+            check_rows(db, store.applied, nothing)
+    except DamagedStorageError as error:
+        return Finding(error.finding, may_lack_writes=True)
+    except schema.Damage as error:  # only in the state table
+        return Finding(f"{file}: {error}", may_lack_writes=False)
+    return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False) if store.needless_damage else None
 
 
 # -- recover cluster --------------------------------------------------------------------------------------------------
@@ -462,7 +554,16 @@ class Survivors:
             {address for each in known for address in self.chosen.addresses_of((*each.voters, *each.learners), each)}
         )
         index = self.chosen.members.index
-        recovered = schema.Recovered(old.cluster_id, today, certain, old.node_id, old.address, index, members, before)
+        recovered = schema.Recovered(
+            cluster_id=old.cluster_id,
+            at=today,
+            certain=certain,
+            node_id=old.node_id,
+            address=old.address,
+            index=index,
+            members=members,
+            before=before,
+        )
         # If the recovery fails, the other disks must not stay superseded by a cluster that doesn't exist.
         with ExitStack() as undo:
             for node in self.others:

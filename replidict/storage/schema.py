@@ -110,6 +110,10 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
             return False
         return self.autopilot.find_forgotten(node.node_id) is None
 
+    def is_only_voter(self, node: Identity) -> bool:
+        """Whether this node votes, and no other does."""
+        return [self.node_ids.get(name, name) for name in self.voters] in ([node.node_id], [node.address])
+
     def known_ids(self) -> set[str]:
         """Return the node ids of the members, including the forgotten ones."""
         forgotten = [] if self.autopilot is None else self.autopilot.forgotten

@@ -7,7 +7,7 @@ Rules for reading:
 
 1. The node's thread reads a small piece at a time, each in a read transaction of its own. So nothing changes while a
    piece is read, and checkpoints don't have to wait. The connection is read-only, and its cache is emptied before each
-   piece.
+   piece. Each pass first drops the file from the system's cache, and reads the write-ahead log from the disk.
 2. Each row is checked against its checksum, and compared with the copy in memory. Changes are made in memory first, and
    reach the state table later. So a row is not compared if it has a newer version in memory. If a row is missing in
    memory, its removal must be one of the changes that have not reached the table yet.
@@ -30,8 +30,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
+from itertools import chain
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,7 @@ from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
 from replidict.storage.state_table import key_rows, read_system_rows, session_rows
 from replidict.storage.store import Store
+from replidict.storage.write_ahead_log import WriteAheadLog
 
 logger = Logger(__name__)
 
@@ -92,10 +94,12 @@ class Scrubber:
         """The time at which the most recent pass ended, on the node's clock. None before the first one has ended."""
         self._store, self._machine, self._directory, self._rate, self._clock = store, machine, directory, rate, clock
         self._db: sqlite3.Connection | None = None
-        self._parts = (self._metadata, self._log, self._state, self._sessions, self._system_rows)
+        self._parts = (self._files, self._metadata, self._log, self._state, self._sessions, self._system_rows)
+        self.on_pass: Callable[[], None] = lambda: None
+        """Called at the end of each pass."""
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
-        self._began = clock()
+        self._began = self._wal_due = clock()
         self._due = self._began + PASS_INTERVAL if rate else inf
         self._begin(0)
         if rate:
@@ -104,6 +108,7 @@ class Scrubber:
     def _begin(self, part: int) -> None:
         self._part = part
         self._after: Any = None  # identifies the last row that was read from this table; None before the first
+        self._file_steps: Iterator[None] | None = None
         self._bound = 0  # rows after this one were added while this table was being read
         self._count: int | None = 0  # rows that were read and still exist, or None if unknown
 
@@ -130,7 +135,7 @@ class Scrubber:
             return
         if self._db is None:
             self._store.check_files()  # don't open another file that has taken its place
-        if self._part == 0:
+        if self._part == 0 and self._file_steps is None:
             self._began = now
         self._size, self._until = 0, now + PIECE_SECONDS
         with self._store.errors("read"):
@@ -145,6 +150,7 @@ class Scrubber:
         if over:
             self.passes, self.ended = self.passes + 1, now
             self._due = max(self._due, self._began + PASS_INTERVAL)
+            self.on_pass()
 
     def _piece(self) -> bool:
         """Read a piece. Returns whether it was the last one of a pass."""
@@ -195,6 +201,30 @@ class Scrubber:
         """Return the rows that have changes not yet written to the tables. `what` extracts the positions, numbers or
         names of the relevant rows from a `Changes` object."""
         return {each for changes in self._store.table.gathered for each in what(changes)}
+
+    def _files(self, db: sqlite3.Connection) -> bool:
+        """Do a piece of what precedes the tables (rule 1). Returns whether it was the last one."""
+        if (wal := self._store.wal) is None:
+            return True
+        self._file_steps = self._file_steps or chain(wal.uncache_database(), self._verify_wal(wal))
+        return all(self._clock() <= self._until for _ in self._file_steps)
+
+    def _verify_wal(self, wal: WriteAheadLog) -> Iterator[None]:
+        """Check the write-ahead log in steps. It may be far larger than a small dict, so it keeps to the rate by
+        skipping passes, instead of prolonging them."""
+        store = self._store
+        if self._began < self._wal_due:
+            return
+        self._wal_due = self._began
+        try:
+            for size in wal.verify():
+                self._wal_due += size / self._rate
+                yield
+        except schema.Damage as error:
+            # The system's cache may still have the intact log. A node that simply stopped would lose those writes.
+            if not (wal.is_intact_in_cache() and store.renew_wal()):
+                raise
+            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.name, error)
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 

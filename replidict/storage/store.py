@@ -128,9 +128,9 @@ class Store:
             """None once the node is a member."""
             if (self.promises is None) != bool(self.identity.cluster_id):
                 raise self.broken("it must have either a cluster or the fact 'promises'")
-            self.log, self.committed = log.load_log(
-                connection, self.format.number, metadata["log_start"], self.applied.index, self._read_log
-            )
+            self.needless_damage: str | None = None
+            """Describes damage in log entries that this node can do without. `finish_opening` deletes them."""
+            self.log, self.committed = self._load_log(metadata["log_start"])
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
         self.table.fits = self.space.fits
@@ -150,6 +150,18 @@ class Store:
             raise self.broken(f"entry {self.committed} was committed, but the log ends at {self.log.last_index}")
 
     # -- reading --------------------------------------------------------------------------------------------------
+
+    def _load_log(self, start: schema.LogStart) -> tuple[log.CachedLog, int]:
+        """The only voter has nobody to get the dict from, so it skips damaged entries that the state table includes."""
+        applied = self.applied
+        try:
+            return log.load_log(self._db, self.format.number, start, applied.index, self._read_log)
+        except schema.Damage as error:
+            if not self.members.is_only_voter(self.identity) or start.index >= applied.index:
+                raise
+            self.needless_damage = str(error)
+        start = schema.LogStart(applied.index, applied.term)
+        return log.load_log(self._db, self.format.number, start, applied.index, self._read_log)
 
     def _read_log(self, first: int, last: int, max_bytes: int) -> list[Entry]:
         with self.errors("read"):
@@ -348,7 +360,7 @@ class Store:
                 self._move_on(self.table.write_small_step())
                 self._compact()
             self.table.written()
-        self.finish_edits()
+        self._finish_edits()
         if self.table.pages_changed >= CHECKPOINT_PAGES:
             self.checkpoint()
 
@@ -383,11 +395,26 @@ class Store:
                 with self._transaction():
                     self._move_on(self.table.write_large_step())
                 self.table.written()
-            self.finish_edits()
+            self._finish_edits()
 
-    def finish_edits(self) -> None:
-        """Make the edits that the state table has only recorded, piece by piece. Call this before the first write.
-        Raises `StorageError`."""
+    def finish_opening(self) -> None:
+        """Do what is left from the last run. Call this after `load_into`, before the first write. Raises
+        `StorageError`."""
+        self._finish_edits()
+        if self.needless_damage is not None:
+            with self._write(), self._transaction():
+                self._db.execute("DELETE FROM log WHERE idx <= ?", (self.log.start.index,))
+                self.large.compact(0, self.log.start.index)
+                self._put_metadata(log_start=self.log.start)
+            logger.warning(
+                "%s: %s. The dict is intact and no longer needs the damaged part of the log, so that was deleted. It "
+                "may not be possible to undo earlier changes. Check the disk",
+                self.name,
+                self.needless_damage,
+            )
+
+    def _finish_edits(self) -> None:
+        """Make the edits that the state table has only recorded, piece by piece. Raises `StorageError`."""
         if edits := self.table.unfinished:
             with self._write():
                 fits = self.table.fits(len(edits) * ROW_PAGES)
@@ -518,7 +545,6 @@ class Store:
     def renew_wal(self) -> bool:
         """Copy the write-ahead log to the database, and begin a new one. Returns False if a reader or a full disk
         prevented that. Raises `StorageError`."""
-        self.check_files()
         self._wal_due_in = 0
         with self._write():
             return self.wal is None or self.wal.renew(self._db)
@@ -572,7 +598,7 @@ class Store:
         term = self.log.term_at(last)
         assert term is not None
         self._db.execute("DELETE FROM log WHERE idx <= ?", (last,))
-        self.large.compact(last)
+        self.large.compact(self.log.start.index + 1, last)
         self.log.compact(last, term)
         self._put_metadata(log_start=self.log.start)
 

@@ -42,7 +42,7 @@ import sqlite3
 import struct
 import sys
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from io import FileIO
@@ -50,6 +50,7 @@ from pathlib import Path
 from typing import BinaryIO, Literal
 
 from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
     OPEN_FILES_STAY,
     allocate,
@@ -224,6 +225,7 @@ _DATABASE_IN_USE = (0x40000002, 510)
 _INDEX_IN_USE = (128, 1)
 _INDEX_HEADER = struct.Struct("=16xI12x8s")  # the number of committed frames, and the salts
 
+_VERIFY_FRAMES = 16  # how many frames the background check reads at a time
 _DROP_BYTES = 4 * 1024 * 1024  # how much of the database is dropped from the system's cache at a time
 
 
@@ -295,25 +297,38 @@ class WriteAheadLog:
             presize(self._file, self._page_bytes, synced=self.mark is not None)
         return emptied
 
-    def verify(self) -> Iterator[None]:
-        """Check the committed frames on the disk, and yield after each. The node may write in between. Raises
-        `schema.Damage`."""
+    def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
+        """Check the committed frames on the disk, a few at a time, and yield their size. The node may write in
+        between. Raises `schema.Damage`."""
         frames, salts = self._committed()
         if not frames or self.mark is None:
             return
         name = wal_of(self._file).name
-        chain = _Chain(read_from_disk(self._log.fileno(), HEADER_BYTES, 0))
+        chain = _Chain(read(self._log.fileno(), HEADER_BYTES, 0))
         if not chain.has_header or chain.salts != salts:
             raise schema.Damage(f"the header of {name} is damaged")
         if os.fstat(self._log.fileno()).st_size < self.mark.wal_bytes:
             raise schema.Damage(f"{name} is damaged: it was cut off")
-        for number in range(frames):
-            frame = read_from_disk(self._log.fileno(), chain.frame_bytes, HEADER_BYTES + number * chain.frame_bytes)
-            if frame[8:16] != salts or not chain.verify(frame):
-                raise schema.Damage(f"{name} is damaged in frame {number + 1}")
-            yield
+        size = chain.frame_bytes
+        for first in range(0, frames, _VERIFY_FRAMES):
+            count = min(_VERIFY_FRAMES, frames - first)
+            data = read(self._log.fileno(), count * size, HEADER_BYTES + first * size)
+            for number in range(count):
+                frame = data[number * size : (number + 1) * size]
+                if frame[8:16] != salts or not chain.verify(frame):
+                    raise schema.Damage(f"{name} is damaged in frame {first + number + 1}")
+            yield len(data)
             if self._committed()[1] != salts:  # the log has started over
                 return
+
+    def is_intact_in_cache(self) -> bool:
+        """Whether SQLite would read the committed frames as they were written."""
+        try:
+            for _ in self.verify(read_at):
+                keep_alive()
+        except schema.Damage:
+            return False
+        return True
 
     def uncache_database(self) -> Iterator[None]:
         """Drop the database from the system's cache, and yield after each part."""

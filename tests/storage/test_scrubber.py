@@ -26,7 +26,7 @@ from tests.support.storage import RATE, Rig, Scrubbing, raised, rig
 
 def filled(path: Path, count: int, value: object) -> closing[Rig]:
     """Open a rig that has this many keys in its state table, each written by an entry of its own."""
-    node = Rig(path, log_retain=100)
+    node = Rig(path, log_retain=100, founders=("local", "other"))
     for number in range(count):
         node.put(f"key {number}", value)
     node.store.flush()
@@ -82,6 +82,7 @@ def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest
     rng = random.Random(seed)
     monkeypatch.setattr(scrubber, "PIECE_BYTES", rng.choice((1, 500, 5_000)))
     monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", rng.choice((2, 20)))
+    monkeypatch.setattr("replidict.storage.write_ahead_log.FRAMES", 10)
     monkeypatch.setattr("replidict.storage.state_table.STEP_PAGES", 1)
     monkeypatch.setattr("replidict.storage.state_table.WHOLE_BYTES", 1)
     monkeypatch.setattr("replidict.machine.outcomes.MAX_SESSIONS", 3)

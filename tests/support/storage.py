@@ -56,7 +56,7 @@ class Rig:
             self.log: Any = self.store.log
             self.machine = StateMachine(DEFAULT_CODEC)
             self.store.load_into(self.machine)
-            self.store.finish_edits()
+            self.store.finish_opening()
             self.replayed = self.log.last_index - self.store.applied.index
             self.apply(self.log.entries_from(self.store.applied.index + 1, 1 << 62))
             self.close_files = files.pop_all().close
@@ -216,6 +216,8 @@ def verdict(path: Path, expected: tuple[Any, ...]) -> str:
         return str(error)
     finally:
         opened.close()
+    if opened.store.needless_damage is not None:
+        expected = (*expected[:-1], [entry for entry in expected[-1] if entry.index > opened.log.start.index])
     assert found == expected, "it was opened, but something is missing or different"
     return "whole"
 

@@ -1,0 +1,129 @@
+"""The part of the background check that can't be done in small pieces, and therefore has a thread of its own.
+
+After a pass of the `Scrubber`, it checks the structure of the database as a start does, and reads the snapshots and
+segments that an undo needs. A damaged database stops the node. A damaged file of the history is only reported.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from contextlib import closing, suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from replidict.archive.files import SegmentFile, SnapshotFile
+from replidict.archive.node_files import check_file
+from replidict.archive.places import Folder
+from replidict.errors import ReplidictError, StorageError, raise_copy
+from replidict.node.backups import Backups
+from replidict.node.local_history import LocalHistory
+from replidict.node.raft_node import RaftNode
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import clock, drop_cached
+from replidict.runtime.threads import OWN_THREADS, Workers
+from replidict.storage.damage import is_damage, is_io_error
+from replidict.storage.database import check_inside, path_of, refusing
+from replidict.storage.lost_files import FilesLostError
+
+logger = Logger(__name__)
+
+SQLITE_STEPS = 100_000
+"""SQLite checks whether the node is stopping after this many steps of its virtual machine."""
+
+
+class FileCheck:
+    """Checks the files of one node."""
+
+    def __init__(self, node: RaftNode, backups: Backups, history: LocalHistory, directory: Path, rate: int) -> None:
+        """`rate` is how many bytes of the history to read per second, on average."""
+        self._node = node
+        self._backups = backups
+        self._history = history
+        self._folder = Folder(directory)
+        self._rate = rate
+        self._worker = Workers(f"{OWN_THREADS}check", 1)
+        self._history_due = -inf
+        self._hashes: dict[str, bytes] = {}  # of the intact files; comparing a hash needs no GIL, unlike checking rows
+        self._damaged: set[str] = set()
+        node.scrubber.on_pass = self._begin
+
+    def _begin(self) -> None:
+        self._worker.put("check", self.run)
+
+    def stop(self) -> None:
+        """Begin no further check. Called by the node's thread, or in a forked child."""
+        self._worker.close()
+
+    def join(self, timeout: float) -> None:
+        """Wait until the check has ended, for at most `timeout` seconds."""
+        self._worker.join(timeout)
+
+    def run(self) -> None:
+        """Check the database, and the history if that is due."""
+        with suppress(ReplidictError, MemoryError):  # the node has stopped, or the next pass tries again
+            if not self._node.store.space.nearly_full:  # a reader delays checkpoints, so the write-ahead log may grow
+                self._check_database()
+            if clock() >= self._history_due:
+                self._check_history()
+
+    def _check_database(self) -> None:
+        uri = self._node.store.uri
+        try:
+            with self._backups.reading(), refusing(path_of(uri)), closing(sqlite3.connect(uri, uri=True)) as db:
+                db.set_progress_handler(lambda: self._backups.has_stopped, SQLITE_STEPS)
+                db.execute("BEGIN")
+                check_inside(db, path_of(uri))
+        except StorageError as error:
+            if _blames_disk(error):
+                self._node.call(partial(self._stop_node, error))
+
+    def _stop_node(self, error: StorageError) -> None:
+        with suppress(FilesLostError):  # another file has taken the database's place, which the node reports itself
+            self._node.store.check_files()
+            raise_copy(error)
+
+    def _check_history(self) -> None:
+        files = self._history.files()
+        names = {file.name for file in files}
+        self._hashes = {name: each for name, each in self._hashes.items() if name in names}
+        self._damaged &= names
+        size = 0
+        for file in files:
+            if file.name not in self._damaged:
+                self._backups.check_open()
+                try:
+                    size += self._check(file)
+                except (OSError, StorageError) as error:
+                    self._backups.check_open()
+                    self._report(file, error)
+        self._history_due = clock() + size / self._rate
+
+    def _check(self, file: SnapshotFile | SegmentFile) -> int:
+        """Read a file from the disk, and return its size."""
+        with (self._folder.path / file.name).open("rb") as opened:
+            drop_cached(opened.fileno())
+            found = hashlib.file_digest(opened, "sha256").digest()
+            if found != self._hashes.get(file.name):
+                check_file(self._folder, file, self._backups.check_open)
+                self._hashes[file.name] = found
+            return opened.tell()
+
+    def _report(self, file: SnapshotFile | SegmentFile, error: Exception) -> None:
+        # Snapshots may be moved away by hand, and segments are forgotten before they are pruned.
+        is_lost = isinstance(error, FileNotFoundError) and isinstance(file, SegmentFile)
+        if (is_lost or _blames_disk(error)) and file in self._history.files() and not self._backups.files_lost:
+            self._damaged.add(file.name)
+            logger.warning(
+                "the history is damaged: %s. The dict is intact, but some earlier states can't be restored. Check the "
+                "disk",
+                f"{self._folder.path / file.name}: {error.strerror}" if isinstance(error, OSError) else error,
+            )
+            self._history.continue_after(file)
+
+
+def _blames_disk(error: Exception) -> bool:
+    """Whether an error is due to damage or a failing disk, and not, for instance, to a lack of file descriptors."""
+    cause = error.__cause__ or error
+    return is_damage(cause) or is_io_error(cause)

@@ -1,0 +1,317 @@
+"""A disk that fails or loses data is noticed, and what is left can be saved."""
+
+import errno
+import gc
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Archive, Options, OutcomeUnknown, ReplicatedDict, StorageError
+from replidict.command.main import main
+from replidict.errors import DamagedStorageError
+from replidict.http.problems import problem_of
+from replidict.protocol.failures import pack, unpack
+from replidict.storage import high_water_mark, scrubber, write_ahead_log
+from replidict.storage.database import connect
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.high_water_mark import HighWaterMark, read_mark
+from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
+from tests.support.clusters import wait_until
+from tests.support.internals import copy_of, runner_of
+from tests.support.storage import (
+    FRAME,
+    WAL,
+    Failing,
+    Rig,
+    Scrubbing,
+    execute,
+    flip,
+    image,
+    raised,
+    rig,
+    verdict,
+    written,
+)
+
+ORDERS = {f"order/{number}": f"order {number} is paid" for number in range(20)}
+FAILED = OSError(errno.EIO, "Input/output error")
+
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs the locks and the cache control of Linux")
+
+
+def run(*arguments):
+    return CliRunner().invoke(main, [str(each) for each in arguments])
+
+
+def write_orders(d):
+    for key, value in ORDERS.items():
+        d[key] = value
+
+
+def content_of(path):
+    with ReplicatedDict(path) as d:
+        return dict(d)
+
+
+def advised_command(path):
+    """Open a damaged node, and return the arguments of the command that its error names."""
+    with pytest.raises(DamagedStorageError) as refusal:
+        ReplicatedDict(path)
+    return shlex.split(re.findall("`replidict (.*?)`", str(refusal.value))[0])
+
+
+# -- errors of the disk ------------------------------------------------------------------------------------------------
+
+
+def test_a_failed_checkpoint_stops_the_node(tmp_path, monkeypatch):
+    """The checkpoint is not tried again, not even by closing. The next start finds everything in the log."""
+    monkeypatch.setattr(write_ahead_log, "FRAMES", 20)
+    with rig(tmp_path, wrap=Failing) as node:
+        assert node.connection.execute("PRAGMA wal_autocheckpoint").fetchone() == (0,)
+        before = node.file.read_bytes()
+        node.wrapped.fails = "PRAGMA wal_checkpoint"
+        with pytest.raises(StorageError, match=r"disk I/O error.*has stopped") as failure:
+            for number in range(100):
+                node.put(f"k{number}", number)
+    assert not isinstance(failure.value, DamagedStorageError)
+    assert node.file.read_bytes() == before
+    with rig(tmp_path) as again:
+        assert again.content().items() >= node.content().items()
+
+
+def test_a_failed_write_of_the_mark_stops_the_node(tmp_path, monkeypatch):
+    """Only a full disk may keep a node from noting how far it has applied its log."""
+    with rig(tmp_path) as node:
+        monkeypatch.setattr(high_water_mark, "write_at", Mock(side_effect=[OSError(errno.ENOSPC, "full"), FAILED]))
+        node.store.note_applied(1)
+        with pytest.raises(StorageError, match="Input/output error"):
+            node.store.note_applied(2)
+
+
+def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
+    """Its error has both classes, also in another process and over HTTP. Later writes are certainly not applied."""
+    with ReplicatedDict(tmp_path) as d:
+        d["a"] = 1
+        with monkeypatch.context() as patched, pytest.raises(StorageError) as in_flight:
+            patched.setattr(HighWaterMark, "note", Mock(side_effect=FAILED))
+            d["b"] = 2
+        with pytest.raises(StorageError) as later:
+            d["c"] = 3
+    assert content_of(tmp_path) == {"a": 1, "b": 2}
+    for error, is_unknown in ((in_flight.value, True), (later.value, False)):
+        assert pack(error)[0] == "StorageError"
+        assert type(unpack(*pack(error))) is type(error)
+        assert isinstance(error, OutcomeUnknown) is is_unknown
+        assert problem_of(error).status == (504 if is_unknown else 500)
+
+
+# -- the write-ahead log -----------------------------------------------------------------------------------------------
+
+
+def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
+    """What was synced of the mark shows that the log is missing, shortened or zeroed. That takes one sync per run."""
+    synced = []
+    mark = tmp_path / "n" / "mark"
+    monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
+    raised(Rig(tmp_path / "n"), 7).close()
+    synced.clear()
+    with rig(tmp_path / "n", log_retain=100) as node:
+        for number in range(40):
+            node.put("k", number)
+        (durable,) = synced
+        wal = node.wal()
+        for left in (wal, None, b"", wal[: 32 + 5 * FRAME], bytes(len(wal))):
+            copy = image(tmp_path / "n", tmp_path / "copy")
+            (copy / "mark").write_bytes(durable)
+            (copy / WAL).unlink()
+            if left is not None:
+                (copy / WAL).write_bytes(left)
+            assert ("whole" if left is wal else WAL) in verdict(copy, node.everything())
+
+
+def test_the_size_is_recorded_only_while_it_holds(tmp_path):
+    """It is not recorded while an older release may open the file, and cleared however the log goes away."""
+
+    def recorded(path):
+        mark = read_mark(path)
+        return mark is not None and mark.wal_bytes > 0
+
+    with rig(tmp_path / "n") as node:
+        raised(node, 6).put("k", 1)
+        assert not recorded(tmp_path / "n")
+        raised(node, 7)
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    assert recorded(killed) and not recorded(tmp_path / "n")
+    connect(killed / FILE_NAME, "process").close()
+    assert not recorded(killed)
+
+    forgotten = Rig(killed)
+    forgotten.put("k", 2)
+    forgotten.directory.close()
+    del forgotten
+    gc.collect()
+    assert not recorded(killed)
+
+
+def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
+    """If a sector ends inside a frame's header, the old half may say that the frame ends a transaction."""
+    with rig(tmp_path / "n") as node:
+        node.put("small", 1)
+        start = len(written(node.wal()))
+        node.put("large", b"x" * 400_000)
+        wal = bytearray(node.wal())
+    split = next(at for at in range(start, len(wal), FRAME) if (at + 8) % 512 == 0)
+    wal[split + 4 : split + 8] = (10).to_bytes(4)
+    (tmp_path / WAL).write_bytes(wal)
+    assert check_wal(tmp_path / FILE_NAME) is None
+
+    flip(tmp_path / WAL, start - FRAME + 8, 0)  # the salt of a real commit
+    assert check_wal(tmp_path / FILE_NAME) is not None
+
+
+@linux_only
+def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
+    """Another process can then neither truncate the log's index, nor delete the log."""
+    other = (
+        "import fcntl, sqlite3, sys\n"
+        "db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM fact').fetchall(); db.close()\n"
+        "fcntl.lockf(open(sys.argv[1] + '-shm', 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 128)"
+    )
+    with rig(tmp_path) as node:
+        node.put("k", 1)
+        for file in tmp_path.iterdir():
+            file.read_bytes()
+        ended = subprocess.run([sys.executable, "-c", other, node.file], capture_output=True, text=True, check=False)
+        assert "BlockingIOError" in ended.stderr and (tmp_path / WAL).exists()
+    assert not (tmp_path / WAL).exists()
+
+
+# -- saving what is left -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("where", ["write-ahead log", "its last transaction", "log entry"])
+def test_a_restore_says_which_part_it_can_save(tmp_path, where):
+    """It doesn't pass an earlier state off as the latest one, but names the revision to ask for."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        killed = image(tmp_path / "n", tmp_path / "killed node")
+    saved = 19 if where == "its last transaction" else 10
+    if where == "log entry":
+        with closing(connect(killed / FILE_NAME, "fsync")) as db:
+            db.execute("UPDATE log SET crc = 0 WHERE instr(command, ?)", (b"order 10 is",))
+    else:
+        flip(killed / WAL, (killed / WAL).read_bytes().index(b"order %d is" % saved), 0)
+    command = advised_command(killed)
+    refused = run(*command)
+    assert refused.exit_code == 5 and f"--at {saved}" in refused.output
+    assert run(*command, "--at", saved).exit_code == 0
+    assert content_of(command[-1]) == dict(list(ORDERS.items())[:saved])
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The directory of a closed node, whose orders are in both the log and the state table."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+    return tmp_path / "n"
+
+
+def test_a_damaged_key_is_restored_from_the_log(stopped):
+    """The command that the node's error names saves everything."""
+    execute(stopped / FILE_NAME, "UPDATE state SET crc = 0 WHERE position = 5")
+    command = advised_command(stopped)
+    assert run(*command).exit_code == 0
+    assert content_of(command[-1]) == ORDERS
+
+
+def test_an_unreadable_database_leaves_the_history(stopped):
+    """The segments are offered instead."""
+    ReplicatedDict(stopped, options=Options(log_retain=2)).close()  # this writes a segment
+    os.truncate(stopped / FILE_NAME, 10)
+    assert "--at 20" in run(*advised_command(stopped)).output
+    assert dict(Archive(stopped).at(20)) == ORDERS
+
+
+def test_a_damaged_entry_that_is_not_needed_costs_nothing(stopped, caplog):
+    """It is reported, but a reader and the only voter still get the whole dict."""
+    execute(stopped / FILE_NAME, "UPDATE log SET crc = 0 WHERE idx = 10")
+    inspected = run("inspect", stopped)
+    assert inspected.exit_code == 5 and "the dict is intact" in inspected.output
+    assert dict(Archive(stopped).at(None)) == ORDERS
+    assert content_of(stopped) == ORDERS
+    wait_until(lambda: "that was deleted" in caplog.text, "the node warns")
+    assert run("inspect", stopped).exit_code == 0
+
+
+def test_inspect_needs_no_working_pandas(stopped, tmp_path):
+    """sqlite-utils would import it."""
+    for name in ("pandas", "numpy"):
+        (tmp_path / f"{name}.py").write_text("raise ValueError('binary incompatibility')")
+    command = [sys.executable, "-m", "replidict", "inspect", stopped]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+
+
+# -- the background check ----------------------------------------------------------------------------------------------
+
+
+@linux_only
+def test_each_pass_reads_the_database_from_the_disk(tmp_path, monkeypatch):
+    """Damage that the system's cache hides is found."""
+    with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
+        node.put("k", "precious")
+        node.store.flush()
+        node.store.renew_wal()
+        on_disk = node.file.read_bytes().replace(b"precious", b"qrecious")
+        monkeypatch.setattr(os, "posix_fadvise", lambda *_: node.file.write_bytes(on_disk))
+        with pytest.raises(DamagedStorageError, match="checksum"):
+            scrub.whole_pass()
+
+
+def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
+    """If only the disk has the damage, the log is rewritten from the cache. Otherwise the node stops."""
+    with rig(tmp_path / "n") as node, closing(Scrubbing(node)) as scrub:
+        raised(node, 7).put("k", 1)
+        with monkeypatch.context() as patched:
+            patched.setattr(WriteAheadLog.verify, "__defaults__", (lambda descriptor, size, offset: bytes(size),))
+            scrub.whole_pass()
+        wait_until(lambda: "rewritten from memory" in caplog.text, "the node warns")
+        assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
+        node.put("k", 2)
+        node.put("k", 3)
+        flip(tmp_path / "n" / WAL, 100, 0)  # in a page that SQLite no longer reads
+        with pytest.raises(DamagedStorageError, match="damaged in frame 1"):
+            scrub.whole_pass()
+
+
+def test_a_damaged_structure_stops_the_node(stopped):
+    """All rows can be read, but the next start would refuse the file."""
+    with ReplicatedDict(stopped) as d:
+        copy_of(d).call_and_wait(copy_of(d).store.renew_wal)
+        flip(stopped / FILE_NAME, 39, 5)  # the number of free pages
+        runner_of(d).file_check.run()
+        wait_until(lambda: d.status().role == "stopped", "the node stops")
+        with pytest.raises(DamagedStorageError, match=r"(?i)freelist"):
+            d["k"] = 1
+
+
+def test_a_damaged_history_is_reported(stopped, monkeypatch, caplog):
+    """The node warns, and takes a snapshot so that later states can be restored. `inspect` names the files."""
+    monkeypatch.setattr(scrubber, "PASS_INTERVAL", 0.05)
+    with ReplicatedDict(stopped, options=Options(log_retain=2)):
+        segment = min(stopped.glob("history/*/*.log"))
+        flip(segment, 100, 0)
+        wait_until(lambda: segment.name in caplog.text and any(stopped.glob("snapshots/*.db")), "it is replaced")
+        assert dict(Archive(stopped).at(None)) == ORDERS
+        (snapshot,) = stopped.glob("snapshots/*.db")
+        flip(snapshot, snapshot.read_bytes().index(b"is paid"), 0)
+        wait_until(lambda: snapshot.name in caplog.text, "the node warns again")
+    inspected = run("inspect", stopped)
+    assert inspected.exit_code == 5 and segment.name in inspected.output and snapshot.name in inspected.output
