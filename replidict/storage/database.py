@@ -25,8 +25,15 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sync
 from replidict.storage import atomic_files, ballast, disk_space, schema
 from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
-from replidict.storage.high_water_mark import read_mark
-from replidict.storage.write_ahead_log import WriteAheadLog, check_wal, forget_size, log_bytes, presize, wal_of
+from replidict.storage.write_ahead_log import (
+    WriteAheadLog,
+    check_wal,
+    expected_size,
+    forget_size,
+    log_bytes,
+    presize,
+    wal_of,
+)
 
 logger = Logger(__name__)
 
@@ -138,7 +145,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnecti
             atomic_files.remove(file.parent / UNSYNCED)
         else:
             (file.parent / UNSYNCED).touch(mode=0o600)
-        db.wal = WriteAheadLog(file, page_bytes, synced=durability == "fsync")
+        db.wal = WriteAheadLog(db, file, page_bytes, synced=durability == "fsync")
         sync(file.parent)  # so that a new write-ahead log and mark are still in the directory after a power cut
         db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
         unless_whole.pop_all()
@@ -218,8 +225,7 @@ def check_outside(file: Path, *, synced: bool) -> None:
 
 def check_log(file: Path, *, synced: bool) -> None:
     """Raise `DamagedStorageError` if the write-ahead log of a node's file is damaged or lost. Raises `OSError`."""
-    mark = read_mark(file.parent)
-    if damage := check_wal(file, 0 if mark is None else mark.wal_bytes, synced=synced):
+    if damage := check_wal(file, expected_size(file), synced=synced):
         raise damaged(file, damage)
 
 

@@ -14,7 +14,7 @@ Rules:
 4. A third sector stores the index up to which this node has applied its log. The log can't provide this index, because
    each entry records only the commit index at the time it was written. The sector is not updated after every entry, so
    it may lag slightly.
-5. The size of the write-ahead log is synced whenever it changes, which is rare (see `write_ahead_log`).
+5. What the mark says about the write-ahead log changes rarely, and is synced (see `write_ahead_log`).
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ NAME = "mark"
 
 _SLOT = struct.Struct("<QQQQI")  # number, term, cuts, last index, vote
 _CRC = struct.Struct("<I")
-_NUMBER = struct.Struct("<Q")
+_APPLIED = struct.Struct("<Q")
+_WAL = struct.Struct("<QQ")  # size, copied index
 _SECTOR = 4096  # distance between the slots, in bytes
-_WAL_BYTES_AT = _SECTOR // 2  # in the block of the first slot, so that it needs no more room on a full disk
+_WAL_AT = _SECTOR // 2  # in the block of the first slot, so that it needs no more room on a full disk
 
 
 class HighWaterMark:
@@ -47,10 +48,11 @@ class HighWaterMark:
             self._number, self._term, self._cuts, self._last_index, self._vote = max(
                 (self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)), key=lambda found: found[0]
             )
-            (self.applied,) = self._read(_NUMBER, 2 * _SECTOR)
+            (self.applied,) = self._read(_APPLIED, 2 * _SECTOR)
             """This node has applied its log at least up to this index. 0 if that is unknown."""
-            (self.wal_bytes,) = self._read(_NUMBER, _WAL_BYTES_AT)
-            """The write-ahead log has a header and at least this size. 0 if it may be empty or missing."""
+            self.wal_bytes, self.copied_index = self._read(_WAL, _WAL_AT)
+            """The write-ahead log has a header and at least `wal_bytes`, which is 0 if it may be empty or missing.
+            The node has copied no log entry after `copied_index` from there to the database."""
         except OSError as error:
             self.close()
             error.filename = str(path)
@@ -87,15 +89,16 @@ class HighWaterMark:
     def note_applied(self, index: int) -> None:
         """Record that this node has applied its log up to this index. Raises `OSError`."""
         self.applied = index
-        data = _NUMBER.pack(index)
+        data = _APPLIED.pack(index)
         write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), 2 * _SECTOR)
 
-    def note_wal_bytes(self, size: int) -> None:
-        """Durably record `wal_bytes`, if it has changed. Raises `OSError`."""
-        if size != self.wal_bytes:
+    def note_wal(self, size: int, copied_index: int = 0) -> None:
+        """Durably record `wal_bytes` and `copied_index`, if they have changed. Raises `OSError`."""
+        if (size, copied_index) != (self.wal_bytes, self.copied_index):
             self.wal_bytes = size
-            data = _NUMBER.pack(size)
-            write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), _WAL_BYTES_AT)
+            self.copied_index = copied_index
+            data = _WAL.pack(size, copied_index)
+            write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), _WAL_AT)
             sync_descriptor(self._descriptor)
 
     def close(self) -> None:

@@ -26,7 +26,8 @@ Rules:
    damaged, unless the whole file is zeros (see `presize`).
 4. From feature level 7 on, the log's size is synced to the mark before the first commit in it is acknowledged. A log
    that is then missing, shorter or without a header is damaged. The record is cleared before the log shrinks or is
-   closed. An older release would not clear it, so it is not written while one can open the file.
+   closed. An older release would not clear it, so it is not written while one can open the file. Another SQLite
+   program may copy and delete the log of a killed node. The database then has entries that the node never copied.
 5. Damage that leaves no trace of a later transaction looks like a torn write. Only `HighWaterMark` can detect it.
 6. The node runs every checkpoint itself, because SQLite ignores the errors of its automatic ones. After an error, the
    log stays, so that the next start copies all of it again.
@@ -43,7 +44,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
@@ -155,12 +156,29 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
     return 0
 
 
+def expected_size(file: Path) -> int:
+    """Return the size that a database's log must have at least (rule 4). Raises `OSError`."""
+    mark, wal = read_mark(file.parent), wal_of(file)
+    if mark is None:
+        return 0
+    if mark.wal_bytes and not (wal.exists() and wal.stat().st_size):
+        uri = f"{file.absolute().as_uri()}?immutable=1"
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
+            if _last_index(db) > mark.copied_index:
+                return 0
+    return mark.wal_bytes
+
+
+def _last_index(db: sqlite3.Connection) -> int:
+    return int(db.execute("SELECT coalesce(max(idx), 0) FROM log").fetchone()[0])
+
+
 def forget_size(file: Path) -> None:
     """Clear the recorded size of a log that no node has open (rule 4). Raises `OSError`."""
     found = read_mark(file.parent)
     if found is not None and found.wal_bytes:
         with closing(HighWaterMark(file.with_name(high_water_mark.NAME))) as mark:
-            mark.note_wal_bytes(0)
+            mark.note_wal(0)
 
 
 def log_bytes(page_bytes: int) -> int:
@@ -232,10 +250,11 @@ _DROP_BYTES = 4 * 1024 * 1024  # how much of the database is dropped from the sy
 class WriteAheadLog:
     """The log of an open node. Only the node's thread uses it. Its methods raise `OSError` or `sqlite3.Error`."""
 
-    def __init__(self, file: Path, page_bytes: int, *, synced: bool) -> None:
-        """Call this when SQLite has opened `file` and its log."""
+    def __init__(self, db: sqlite3.Connection, file: Path, page_bytes: int, *, synced: bool) -> None:
+        """Call this when `db` has opened `file` and its log."""
         self._file = file
         self._page_bytes = page_bytes
+        self._copied_index = _last_index(db)
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
         with ExitStack() as opened:
@@ -269,13 +288,16 @@ class WriteAheadLog:
         normal = log_bytes(self._page_bytes)
         if self.mark is not None and level >= RECORDING_LEVEL and self.mark.wal_bytes < normal:
             # SQLite truncates a larger log to the normal size by itself.
-            self.mark.note_wal_bytes(min(os.fstat(self._log.fileno()).st_size, normal))
+            self.mark.note_wal(min(os.fstat(self._log.fileno()).st_size, normal), self._copied_index)
         if frames >= FRAMES:
             self.checkpoint(db)
         return LOOK_EVERY
 
     def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:
         """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy."""
+        self._copied_index = max(self._copied_index, _last_index(db))
+        if self.mark is not None and self.mark.wal_bytes:
+            self.mark.note_wal(self.mark.wal_bytes, self._copied_index)
         try:
             busy, frames, copied = db.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.Error as error:
@@ -288,7 +310,7 @@ class WriteAheadLog:
     def empty(self, db: sqlite3.Connection) -> bool:
         """Like `checkpoint`, but also truncate the log. Call `after_commit` after the next commit."""
         if self.mark is not None:
-            self.mark.note_wal_bytes(0)
+            self.mark.note_wal(0)
         return self.checkpoint(db, "TRUNCATE")
 
     def renew(self, db: sqlite3.Connection) -> bool:
@@ -339,7 +361,7 @@ class WriteAheadLog:
     def release(self) -> None:
         """Prepare for the connection's end, at which SQLite deletes the log unless it `must_stay`."""
         if self.mark is not None:
-            self.mark.note_wal_bytes(0)
+            self.mark.note_wal(0)
         if not self.must_stay:
             share_range(self._database.fileno(), *_DATABASE_IN_USE, held=False)
         if OPEN_FILES_STAY:

@@ -116,7 +116,7 @@ def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
 
 
 def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
-    """What was synced of the mark shows that the log is missing, shortened or zeroed. That takes one sync per run."""
+    """What was synced of the mark shows that the log is missing, shortened or zeroed. Later writes add no sync."""
     synced = []
     mark = tmp_path / "n" / "mark"
     monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
@@ -134,6 +134,21 @@ def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
             if left is not None:
                 (copy / WAL).write_bytes(left)
             assert ("whole" if left is wal else WAL) in verdict(copy, node.everything())
+
+
+def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path):
+    """Any SQLite tool does that when it reads a killed node's file. The node's own checkpoint is no such excuse."""
+    with rig(tmp_path / "n", log_retain=100) as node:
+        raised(node, 7).put("k", 1)
+        node.store.checkpoint()
+        durable = (tmp_path / "n" / "mark").read_bytes()
+        node.put("k", 2)
+        read, lost = (image(tmp_path / "n", tmp_path / name) for name in ("read", "lost"))
+        execute(read / FILE_NAME, "SELECT * FROM log")
+        assert not (read / WAL).exists() and verdict(read, node.everything()) == "whole"
+        (lost / WAL).unlink()
+        (lost / "mark").write_bytes(durable)
+        assert "is missing" in verdict(lost, node.everything())
 
 
 def test_the_size_is_recorded_only_while_it_holds(tmp_path):
