@@ -114,7 +114,7 @@ class Options:
     the oldest. 0 disables both."""
 
     scrub_bytes_per_second: int = 256 * 1024
-    """The rate of the background check that scans a node's database for damage before the data is needed, in bytes per
+    """The rate of the background check that scans a node's files for damage before the data is needed, in bytes per
     second. 0 disables the check. With the default, a gigabyte takes about an hour."""
 
     history_entries: int = 100_000
