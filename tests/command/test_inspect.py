@@ -170,7 +170,8 @@ def test_damage_is_shown_beside_what_can_be_read(killed: Path) -> None:
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> None:
     """Whichever bit is flipped, `inspect` reports "ok" only if a node can open the file. There is never a traceback."""
-    rng, size = random.Random(name), len(written((killed / name).read_bytes())) if name == WAL else 32768
+    rng, content = random.Random(name), (killed / name).read_bytes()
+    size = len(written(content) if name == WAL else content)
     for _ in range(60):
         copy = Path(shutil.copytree(killed, tmp_path / "copy", dirs_exist_ok=True))
         flip(copy / name, rng.randrange(size), rng.randrange(8))

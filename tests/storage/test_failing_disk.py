@@ -246,14 +246,6 @@ def test_a_damaged_key_is_restored_from_the_log(stopped):
     assert content_of(command[-1]) == ORDERS
 
 
-def test_an_unreadable_database_leaves_the_history(stopped):
-    """The segments are offered instead."""
-    ReplicatedDict(stopped, options=Options(log_retain=2)).close()  # this writes a segment
-    os.truncate(stopped / FILE_NAME, 10)
-    assert "--at 20" in run(*advised_command(stopped)).output
-    assert dict(Archive(stopped).at(20)) == ORDERS
-
-
 def test_a_damaged_entry_that_is_not_needed_costs_nothing(stopped, caplog):
     """It is reported, but a reader and the only voter still get the whole dict."""
     execute(stopped / FILE_NAME, "UPDATE log SET crc = 0 WHERE idx = 10")

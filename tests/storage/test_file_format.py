@@ -221,7 +221,7 @@ def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement
 
 def test_inspect_names_a_damaged_entry(tmp_path: Path) -> None:
     """If the entry that raises the level is damaged, `inspect` says so, without a traceback."""
-    with rig(tmp_path, log_retain=100) as one:
+    with rig(tmp_path, log_retain=100, founders=("local", "other")) as one:
         raised(one).put("k", 1)
     execute(tmp_path / FILE_NAME, "UPDATE log SET command = x'9205A178' WHERE idx = 1")
     assert "entry 1" in what_inspect_says(tmp_path)

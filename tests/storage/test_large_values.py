@@ -286,7 +286,7 @@ DAMAGE = [
 def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
     """A directory with some large values that only the state needs, and others that only the log needs."""
     path = tmp_path_factory.mktemp("filled")
-    with rig(path / "n", log_retain=3) as one:
+    with rig(path / "n", log_retain=3, founders=("local", "other")) as one:
         fill(one)
         one.put("last", noise(LARGE + 1))
         one.store.flush()
