@@ -8,7 +8,7 @@ READY := $(VENV)/.ready
 BYTECODE := $(VENV)/.bytecode
 LOCK := constraints.txt
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint $(LOCK)
-EDITABLE := --build-constraint $(LOCK) --editable
+INSTALL := $(PIP) --build-constraint $(LOCK)
 PYTEST := $(BIN)/python -m pytest --durations=10 -rfEs
 # Each worker takes whole files, in the order that tests/conftest.py gives them.
 BY_FILE := --dist=loadfile --no-loadscope-reorder
@@ -94,19 +94,19 @@ lock:
 $(VENV)/.package: pyproject.toml $(LOCK)
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) pip
-	$(PIP) $(EDITABLE) .
+	$(INSTALL) --editable .
 	touch $@
 
 $(VENV)/.smoke: $(VENV)/.package
-	$(PIP) --group smoke
+	$(INSTALL) --group smoke
 	touch $@
 
 $(READY): $(VENV)/.package
-	$(PIP) --group dev $(EDITABLE) '.[serve,archive,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
+	$(INSTALL) --group dev --editable '.[serve,archive,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
 	touch $@
 
 $(VENV)/.group-%: $(READY)
-	$(PIP) --group $*
+	$(INSTALL) --group $*
 	touch $@
 
 clean:

@@ -16,8 +16,8 @@ Rules:
    *holds* every level that the program doesn't support, and tells its peers. The leader goes to the highest level for
    which every member has reported, on its current connection, that it does not hold it.
 6. Such a program may be between two nodes. So a member also holds a level for `PROGRAMS_WAIT` seconds after it last
-   served one, was connected to a member that might, or was started. A node that starts with an empty log has no
-   programs to wait for, and neither has one that serves none.
+   served one, was connected to an older member that might, saw a member leave that held the level, or was started. A
+   node that starts with an empty log has no programs to wait for, and neither has one that serves none.
 7. A node without an address also counts the time in which it was not running, because any program that needed it would
    have started it. So the level rises even if only short scripts share the directory.
 8. A member holds the levels above its own `max_feature_level`, and above that of a program that shares it.
@@ -77,6 +77,7 @@ class FeatureLevel:
                 began = last_run.wait_began(level)
                 self._waits_began[level] = engine.clock() if began is None or level > self._max_level else began
             self._record_wait()
+        self._held_by_peers: dict[str, list[int]] = {}  # as last reported, even if the connection has ended
         self._blockers: dict[int, str] = {}  # by level, as of the last step
         self._report_holds()
 
@@ -176,21 +177,32 @@ class FeatureLevel:
         if engine.machine.level >= self.release.level:
             engine.links.hold_levels({})
             return
-        older = [_known(peer).level for peer in self._older_than(self.release.level) if peer.connected]
-        if self._serves_programs and older:
-            self._begin_wait(above=min(older))
+        if self._serves_programs:
+            self._wait_for_programs_of_peers()
         self._report_holds()
         self._note_blockers()
         if engine.state.is_leader:
             self._raise()
 
+    def _wait_for_programs_of_peers(self) -> None:
+        """Hold the levels that the programs of an older or a removed member may not support (rule 6)."""
+        peers = self._engine.peers
+        if older := [_known(peer).level for peer in self._older_than(self.release.level) if peer.connected]:
+            self._begin_wait(above=min(older))
+        self._held_by_peers |= {name: [*_holds_of(peer)] for name, peer in peers.items() if peer.report}
+        for name in self._held_by_peers.keys() - peers.keys():
+            if held := self._held_by_peers.pop(name):
+                self._begin_wait(above=min(held) - 1)
+
     def _warn_if_above_limit(self) -> None:
-        if self.marked > self._max_level:
-            logger.warning(
-                "%s: max_feature_level=%d has no effect on this node's data, which already has feature level %d. To "
-                "go back to an earlier release, restore a backup from before the upgrade",
-                self._engine.address, self._max_level, self.marked,
-            )  # fmt: skip
+        if self.marked <= self._max_level:
+            return
+        effect = "only keeps the level from rising further" if self._levels_ahead else "has no effect"
+        logger.warning(
+            "%s: max_feature_level=%d %s, because this node's data already has feature level %d. Only a backup from "
+            "before that level leads back to a release before %s",
+            self._engine.address, self._max_level, effect, self.marked, version_with(self.marked),
+        )  # fmt: skip
 
     def _programs(self) -> list[tuple[str, int]]:
         return [program for programs in self._old_programs.values() for program in programs]

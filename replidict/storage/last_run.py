@@ -48,8 +48,9 @@ class _RunRecord(msgspec.Struct):
     """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
     leases: list[tuple[int, int]] = []
     """The start and the end of each range from which a process has taken its lease ids."""
-    wait: tuple[int, float] | None = None
-    """The feature level that the node holds back, and when its wait for old programs began on the boot clock."""
+    programs_wait: tuple[int, float] | None = None
+    """The highest feature level that only the wait for old programs holds back, and when that began on the boot clock.
+    The wait is void if an earlier release has run since. So each release needs a new name for this field."""
 
 
 class LastRun:
@@ -67,7 +68,7 @@ class LastRun:
             if self._covers(last, store):
                 run.term, run.offset = last.term, last.offset
             if last.directory == run.directory:
-                run.leases, run.wait = last.leases, last.wait
+                run.leases, run.programs_wait = last.leases, last.programs_wait
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
@@ -104,12 +105,12 @@ class LastRun:
 
     def wait_began(self, level: int) -> float | None:
         """Return when the wait for programs that don't support this level began, or None if that is unknown."""
-        wait = self._run.wait
+        wait = self._run.programs_wait
         return wait[1] if wait is not None and wait[0] >= level else None
 
     def note_wait(self, level: int, began: float | None) -> None:
         """Record when the wait for programs that don't support this level began, or None while the node serves one."""
-        self._run.wait = None if began is None else (level, began)
+        self._run.programs_wait = None if began is None else (level, began)
         self._write()
 
     def _read(self) -> _RunRecord | None:

@@ -57,6 +57,7 @@ def listed() -> Iterator[str]:
     main = importlib.import_module("replidict.command.main")
     yield from _of_command("$ replidict", main.main if isinstance(main.main, click.Command) else main.cli)
     yield from _of_http()
+    yield from _of_constants()
     yield from _of_source(Path(main.__file__).parents[2])
 
 
@@ -122,6 +123,8 @@ def _of_command(name: str, command: click.Command) -> Iterator[str]:
             yield f"required {name} {label}"
         if parameter.multiple or parameter.nargs < 0:
             yield f"repeatable {name} {label}"
+        if getattr(parameter, "is_flag", False):
+            yield f"flag {name} {label}"
         if parameter.envvar:
             yield f"environment {parameter.envvar} {name} {label}"
         if parameter.default is not None and _is_plain(parameter.default):
@@ -151,6 +154,21 @@ def _of_http() -> Iterator[str]:
                 yield f"GET {route} {field}"
         for family in text_string_to_metric_families(client.get("/metrics").text):
             yield from {f"metric {sample.name}" for sample in family.samples}
+
+
+def _of_constants() -> Iterator[str]:
+    """Yield pytest's fixtures, and the status that each error has in HTTP and in the command."""
+
+    def names_in(module: str) -> dict[str, Any]:
+        root = Path(sys.modules["replidict"].__file__).parents[1]
+        exists = (root / f"{module.replace('.', '/')}.py").exists()
+        return vars(importlib.import_module(module)) if exists else {}
+
+    yield from (f"fixture {name}" for name in names_in("_replidict_pytest") if name.startswith("replidict_"))
+    for name, (status, _) in names_in("replidict.http.problems").get("PROBLEMS", {}).items():
+        yield f"problem {name} {status}"
+    for kind, status in names_in("replidict.command.output").get("_STATUS", ()):
+        yield f"exit {kind.__name__} {status}"
 
 
 def _of_source(root: Path) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """Nothing but the operator closes the way back to an earlier release."""
 
 import datetime as dt
+import subprocess
 import sys
 
 import pytest
@@ -16,6 +17,7 @@ from replidict.runtime.threads import clock
 from replidict.server import node_runner
 from replidict.storage.directory import level_of
 from replidict.version import LEVEL, OLDEST
+from tests.compat.old_release import PREVIOUS, sources
 from tests.support.clusters import wait_until
 
 HELD = Options(max_feature_level=OLDEST.level)
@@ -79,6 +81,21 @@ def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
     assert level_of(path) == 5
     ReplicatedDict(path, share=True, timeout=60).close()
     assert level_of(path) == 6
+
+
+@SHARES
+def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatch):
+    """Its programs may be about to reconnect."""
+    monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    ReplicatedDict(path, options=Options(max_feature_level=LEVEL - 1)).close()
+    with monkeypatch.context() as two_hours_ago:
+        two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
+        ReplicatedDict(path, share=True, timeout=60).close()
+    program = "import replidict, sys; replidict.ReplicatedDict(sys.argv[1]).close()"
+    subprocess.run([sys.executable, "-c", program, path], cwd=sources(PREVIOUS), check=True)
+    ReplicatedDict(path, share=True, timeout=60).close()
+    assert level_of(path) == LEVEL - 1
 
 
 def test_a_url_can_hold_the_level(tmp_path):

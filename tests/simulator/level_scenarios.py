@@ -196,6 +196,20 @@ def a_hold_is_reported_late(cluster: Cluster) -> None:
     _wait(cluster, 2 * PROGRAMS_WAIT)
 
 
+def the_member_of_an_old_program_is_removed(cluster: Cluster) -> None:
+    """The level waits until the program has had time to find another member."""
+    listeners = Listeners(cluster)
+    first, second, third = _about_to_rise(cluster)
+    _install(third)
+    _wait(cluster, 5)
+    program = _old_program(listeners, third)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    change(first, RemoveMember(third.address))
+    program.close()
+    _wait(cluster, PROGRAMS_WAIT - 1)
+    _rises_without(cluster, _old_program(listeners, second))
+
+
 def the_last_old_member_is_removed(cluster: Cluster) -> None:
     """The level waits for the programs of an old member that is removed instead of being upgraded."""
     listeners = Listeners(cluster)

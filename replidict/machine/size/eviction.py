@@ -26,9 +26,6 @@ from replidict.machine.size.growth import KeyGrowth, total_of
 from replidict.machine.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
 from replidict.runtime.long_work import keep_alive, paced
 
-OVER_QUOTA = "the quota of the keys that begin with "
-"""How the message of `OverQuota` begins."""
-
 Eviction: TypeAlias = tuple[Account, dict[Hashable, Item], int, bool]
 """An account, its victims, their size, and whether the quota is draining afterwards."""
 
@@ -179,7 +176,7 @@ class Evictor:
 
 
 def _why_refused(account: Account, added: int, access: Access | None, may_evict: bool) -> str:
-    text = f"{OVER_QUOTA}{brief(account.prefix)} has no room for {added:,} more bytes"
+    text = f"the quota of the keys that begin with {brief(account.prefix)} has no room for {added:,} more bytes"
     if access is None or access.may_read(account.prefix):
         text += f" ({account.used_bytes:,} of {account.row.max_bytes:,} are used)"
     if may_evict:

@@ -104,3 +104,9 @@ def wait_for_every_report() -> Replacements:
 def wait_for_the_programs_of_old_members() -> Replacements:
     """The level is raised as soon as the last old member is removed, although its programs have yet to move."""
     yield feature_level.FeatureLevel, "_older_than", lambda self, needed: []
+
+
+@mutant("feature levels", scenario=level_scenarios.the_member_of_an_old_program_is_removed)
+def wait_for_the_programs_of_removed_members() -> Replacements:
+    """A member's hold ends as soon as it is removed, although its programs have yet to move."""
+    yield feature_level.FeatureLevel, "_wait_for_programs_of_peers", lambda self: None
