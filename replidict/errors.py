@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copyreg
 import re
 import reprlib
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from typing_extensions import override
 
@@ -217,53 +218,53 @@ class AccessDenied(SecurityError, NotCommitted):
 # public base classes.
 
 
-_Kind = TypeVar("_Kind", bound=type[ReplidictError])
+class _Internal(type):
+    """Makes a subclass look like its first base in tracebacks, pickles, messages and the results of writes. Their
+    reader may run an earlier release, which lacks the subclass."""
+
+    def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> None:
+        super().__init__(name, bases, namespace)
+        cls.__name__ = cls.__qualname__ = bases[0].__name__
 
 
-def _internal(kind: _Kind) -> _Kind:
-    """Give a subclass the `__name__` of its base. That name is sent to other processes, which may run an earlier
-    release, and is stored in the results of writes. `received_class` restores the subclass."""
-    kind.__name__ = kind.__bases__[0].__name__
-    return kind
+def _pickle_as_public(kind: _Internal) -> tuple[Any, tuple[str]]:
+    from pkgutil import resolve_name  # slow to import, and rarely needed
+
+    return resolve_name, (f"{__name__}:{kind.__name__}",)
 
 
-@_internal
-class MissingRight(AccessDenied):
+copyreg.pickle(_Internal, _pickle_as_public)
+
+
+class MissingRight(AccessDenied, metaclass=_Internal):
     """The token is valid, but does not allow this. A token that has ended raises a plain `AccessDenied`."""
 
 
-@_internal
-class TooManyRequests(AccessDenied):
+class TooManyRequests(AccessDenied, metaclass=_Internal):
     """The token holds or awaits as many locks and jobs as it may."""
 
 
-@_internal
-class TooLarge(EncodingError):
+class TooLarge(EncodingError, metaclass=_Internal):
     """A key, a value or a transaction exceeds a limit in `Options`."""
 
 
-@_internal
-class ValueTooLarge(TooLarge):
+class ValueTooLarge(TooLarge, metaclass=_Internal):
     """A value exceeds `max_value_bytes` of this process or of its node."""
 
 
-@_internal
-class QuotaFull(DictFull):
+class QuotaFull(DictFull, metaclass=_Internal):
     """A write would take a prefix past its quota."""
 
 
-@_internal
-class WrongSecret(SecurityError):
+class WrongSecret(SecurityError, metaclass=_Internal):
     """The two sides of a connection have different secrets."""
 
 
-@_internal
-class NoCredentials(SecurityError):
+class NoCredentials(SecurityError, metaclass=_Internal):
     """An address beyond loopback was given without a secret, a certificate or `insecure=True`."""
 
 
-@_internal
-class DamagedStorageError(StorageError):
+class DamagedStorageError(StorageError, metaclass=_Internal):
     """A node's own files show that they are damaged: a checksum is wrong, the database can't be read, the write-ahead
     log is lost, or the database is behind its mark.
 
@@ -274,8 +275,7 @@ class DamagedStorageError(StorageError):
     """Which file is damaged and how, without the advice."""
 
 
-@_internal
-class StorageOutcomeUnknown(StorageError, OutcomeUnknown):
+class StorageOutcomeUnknown(StorageError, OutcomeUnknown, metaclass=_Internal):
     """The node's storage failed while this write was in flight. The other members may still apply it."""
 
 

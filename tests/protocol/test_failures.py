@@ -1,6 +1,7 @@
 """An error keeps its class on the way to another process, although only released names are sent."""
 
 import pickle
+from traceback import format_exception_only
 
 import pytest
 
@@ -30,11 +31,17 @@ TOKEN = Access("""it's "web" may not holds or awaits """, (), ())
     ],
 )
 def test_the_receiver_knows_the_cause(fail, public, internal):
-    """That holds for an answer, for the result of a write, and for a pickle. A token's name can't mislead it."""
+    """That holds for an answer and for the result of a write. A token's name can't mislead it."""
     with pytest.raises(public) as caught:
         fail()
     name, text, _ = pack(caught.value)
     assert name == public.__name__
     received = unpack(name, text)
     assert type(received) is type(refusal_in(f"{name}: {text}")) is internal
-    assert type(pickle.loads(pickle.dumps(received))) is internal  # noqa: S301 -- it is our own
+
+
+def test_pickles_and_tracebacks_have_the_public_class():
+    """A program of an earlier release may get the error from a worker, and Celery pickles its class as well."""
+    kind, error = pickle.loads(pickle.dumps((errors.ValueTooLarge, errors.ValueTooLarge("text"))))  # noqa: S301
+    assert kind is type(error) is EncodingError and str(error) == "text"
+    assert format_exception_only(errors.ValueTooLarge("text")) == format_exception_only(error)
