@@ -1,23 +1,27 @@
 """Runs Celery on three encrypted nodes, and on one Redis with and without `appendfsync always`.
 
-    python -m benchmarks.celery_tasks [--systems replidict redis-synced redis] [--concurrency 4] [--chords]
+    python -m benchmarks.celery_tasks [--systems replidict redis-synced redis] [--earlier CHECKOUT] [--publish]
 
-One prefork worker with Celery's default settings runs tasks that do almost nothing. It needs `redis-server` on the
-PATH, and takes about five minutes. `--chords` measures chords of 1,000 and 10,000 parts instead.
+One prefork worker with Celery's default settings runs tasks that do almost nothing. The systems take turns, and each
+figure is the median of the rounds. It needs `redis-server` on the PATH, and takes about four minutes.
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import json
 import os
 import secrets
 import shutil
 import signal
+import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from math import inf
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -26,13 +30,25 @@ from typing import Any
 
 from celery import Celery, chord
 
+from benchmarks.page import PAGE
 from benchmarks.processes import ROOT, Failed, Program, cpu_seconds, wait_until
 from benchmarks.systems import cluster
-from replidict import ReplicatedDict
+from replidict import ReplicatedDict, __version__
 from replidict.contrib.opened import close_all
 from replidict.testing.cluster import free_addresses
 
-SYSTEMS = ["replidict", "redis-synced", "redis"]
+SYSTEMS = {"replidict": f"replidict {__version__}", "redis-synced": "Redis with `appendfsync always`", "redis": "Redis"}
+
+PUBLISHED = [
+    "Backlog without results: tasks/s",
+    "Backlog with results: tasks/s",
+    "Sending from one thread, with results: tasks/s",
+    "`delay().get()`: median ms",
+    "`delay().get()`: broker's CPU ms per task",
+    "`delay().get()`: log entries per task",
+]
+
+Figures = dict[str, float]
 
 ROUND_TRIPS = 200
 
@@ -95,7 +111,7 @@ class Run:
     def __init__(self, broker: Broker, root: Path, concurrency: int) -> None:
         self.broker, self.root, self.concurrency = broker, root, concurrency
         self.app, self.marks = app_for(broker.url), root / "marks"
-        self.figures: dict[str, str] = {}
+        self.figures: Figures = {}
 
     @contextmanager
     def worker(self) -> Iterator[Program]:
@@ -122,7 +138,7 @@ class Run:
         before = {name: meter() for name, meter in meters.items()}
         yield
         for name, meter in meters.items():
-            self.figures[f"{what}: {name} per task"] = f"{(meter() - before[name]) / tasks:.2f}"
+            self.figures[f"{what}: {name} per task"] = (meter() - before[name]) / tasks
 
     def time_of_mark(self, number: int, timeout: float = 300) -> float:
         wait_until(lambda: self.marks.stat().st_size >= number, f"{number} tasks have run", timeout)
@@ -133,11 +149,11 @@ class Run:
         began, queue = monotonic(), task.replace(" ", "-")
         for _ in range(count):
             self.app.tasks[task].apply_async([str(self.marks)], queue=queue)
-        self.figures[f"Sending from one thread, {task}: tasks/s"] = f"{count / (monotonic() - began):,.0f}"
+        self.figures[f"Sending from one thread, {task}: tasks/s"] = count / (monotonic() - began)
         with self.costs(f"Backlog {task}", count, worker):
             self.app.control.add_consumer(queue)
             began = self.time_of_mark(1)
-            self.figures[f"Backlog {task}: tasks/s"] = f"{count / (self.time_of_mark(count) - began):,.0f}"
+            self.figures[f"Backlog {task}: tasks/s"] = count / (self.time_of_mark(count) - began)
 
     def round_trips(self, worker: Program) -> None:
         times = []
@@ -146,7 +162,7 @@ class Run:
                 began = monotonic()
                 self.app.tasks["with results"].delay(str(self.marks)).get(60)
                 times.append(monotonic() - began)
-            self.figures["`delay().get()`: median ms"] = f"{1000 * median(times):.1f}"
+            self.figures["`delay().get()`: median ms"] = 1000 * median(times)
 
     def kill(self, worker: Program) -> None:
         self.marks.write_bytes(b"")
@@ -156,19 +172,19 @@ class Run:
             os.killpg(worker.pid, signal.SIGKILL)
             began = monotonic()
             try:
-                figure = f"{self.time_of_mark(2, REDELIVERY_MAX) - began:.1f}"
+                figure = self.time_of_mark(2, REDELIVERY_MAX) - began
             except Failed:
-                figure = f"over {REDELIVERY_MAX:g}"
+                figure = inf
         self.figures["Until a killed worker's task runs again: s"] = figure
 
     def chord(self, parts: int, worker: Program) -> None:
         task, began = self.app.tasks["with results"], monotonic()
         with self.costs(f"Chord of {parts:,}", parts, worker):
             chord([task.si(str(self.marks)) for _ in range(parts)])(task.si(str(self.marks))).get(900)
-            self.figures[f"Chord of {parts:,}: s"] = f"{monotonic() - began:.1f}"
+            self.figures[f"Chord of {parts:,}: s"] = monotonic() - began
 
 
-def measure(system: str, arguments: argparse.Namespace) -> dict[str, str]:
+def measure(system: str, arguments: argparse.Namespace) -> Figures:
     with (
         TemporaryDirectory(dir=arguments.directory) as name,
         broker_of(system, root := Path(name).absolute()) as broker,
@@ -179,32 +195,81 @@ def measure(system: str, arguments: argparse.Namespace) -> dict[str, str]:
             if arguments.chords:
                 run.chord(1000, worker)
                 run.chord(10_000, worker)
+            elif arguments.kill:
+                run.kill(worker)
             else:
                 run.backlog("without results", arguments.tasks, worker)
                 run.backlog("with results", arguments.tasks, worker)
-                run.kill(worker)
         gc.collect()  # a result of Redis needs its server when it is deleted
         return run.figures
 
 
+def measure_with(checkout: Path, system: str, directory: Path) -> tuple[str, Figures]:
+    """Run one round in a new process that imports replidict from a checkout. Returns a heading and the figures."""
+    with TemporaryDirectory() as root:
+        Path(root, "benchmarks").symlink_to(ROOT / "benchmarks")
+        Path(root, "replidict").symlink_to((checkout / "replidict").resolve(strict=True))
+        options = [*sys.argv[1:], f"--directory={directory.absolute()}", f"--measure={system}"]
+        heading, figures = json.loads(
+            subprocess.check_output([sys.executable, "-m", "benchmarks.celery_tasks", *options], cwd=root)
+        )
+    return heading, figures
+
+
+def cell(row: str, rounds: list[Figures]) -> str:
+    if row not in rounds[0]:
+        return "n/a"
+    value = median(each[row] for each in rounds)
+    return f"over {REDELIVERY_MAX:g}" if value == inf else f"{float(f'{value:.3g}'):,g}"
+
+
+def table(rows: Iterable[str], headings: list[str], columns: list[list[Figures]]) -> str:
+    lines = [f"| | {' | '.join(headings)} |", "|---|" + "--:|" * len(columns)]
+    lines += [f"| {row} | {' | '.join(cell(row, rounds) for rounds in columns)} |" for row in rows]
+    return "\n".join(lines)
+
+
+def publish(text: str, rounds: int) -> None:
+    """Replace the table in the section "Celery" of the page."""
+    source = f"`python -m benchmarks.celery_tasks`, median of {rounds} rounds, {datetime.now(UTC).date()}"
+    page = PAGE.read_text(encoding="utf-8")
+    start = page.index("\n|", page.index("\n## Celery\n"))
+    end = page.index("</small>", start)
+    PAGE.write_text(f"{page[:start]}\n{text}\n\n<small>{source}{page[end:]}", encoding="utf-8")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--earlier", type=Path, help="also measure the release in this checkout")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--concurrency", type=int, default=4, help="the worker's processes")
-    parser.add_argument("--tasks", type=int, default=3000, help="the length of a backlog")
-    parser.add_argument("--chords", action="store_true", help="measure large chords")
-    parser.add_argument("--directory", default=ROOT, help="where the data goes; it should be on a real disk")
+    parser.add_argument("--tasks", type=int, default=2000, help="the length of a backlog")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--chords", action="store_true", help="measure large chords instead of backlogs")
+    mode.add_argument("--kill", action="store_true", help="measure how soon a killed worker's task runs again")
+    mode.add_argument("--publish", action="store_true", help="write the table to docs/reference/benchmarks.md")
+    parser.add_argument("--directory", type=Path, default=ROOT, help="where the data goes; it should be on a real disk")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
+    parser.add_argument("--measure", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.worker:
         app_for(arguments.worker).worker_main(["worker", f"-c{arguments.concurrency}", f"-nworker@{os.getpid()}"])
         return
+    if arguments.measure:
+        print(json.dumps([SYSTEMS[arguments.measure], measure(arguments.measure, arguments)]))
+        return
     if arguments.systems != ["replidict"] and not shutil.which("redis-server"):
         parser.error("redis-server is not on the PATH: install it, or pass --systems replidict")
-    columns = [measure(system, arguments) for system in arguments.systems]
-    print("| |", " | ".join(arguments.systems), "|\n|---|" + "--:|" * len(columns))
-    for row in max(columns, key=len):
-        print(f"| {row} |", " | ".join(column.get(row, "") for column in columns), "|")
+    entrants = [(ROOT, system) for system in arguments.systems]
+    if arguments.earlier:
+        entrants.insert(1, (arguments.earlier, "replidict"))
+    rounds = [[measure_with(*each, arguments.directory) for each in entrants] for _ in range(arguments.rounds)]
+    headings = [heading for heading, _ in rounds[0]]
+    columns = [[figures for _, figures in column] for column in zip(*rounds, strict=True)]
+    print(table(max((column[0] for column in columns), key=len), headings, columns))
+    if arguments.publish:
+        publish(table(PUBLISHED, headings, columns), arguments.rounds)
 
 
 if __name__ == "__main__":

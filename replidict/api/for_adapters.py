@@ -307,10 +307,14 @@ def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[
 
 
 def prefetcher_of(
-    d: ReplicatedDict[str, Any], ttl: float, room: Callable[[int], int], wake: Callable[[], object]
+    d: ReplicatedDict[str, Any],
+    ttl: float,
+    room: Callable[[int], int],
+    wake: Callable[[], object],
+    priority_of: Callable[[Any], int],
 ) -> Prefetcher:
     """Return a new `Prefetcher` for the queues of a whole dict."""
-    return Prefetcher(d._core.copy, d._core.codec, d._core.timeout, ttl, room, wake)
+    return Prefetcher(d._core.copy, d._core.codec, d._core.timeout, ttl, room, wake, priority_of)
 
 
 def has_token(d: ReplicatedDict[str, Any]) -> bool:

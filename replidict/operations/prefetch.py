@@ -12,6 +12,11 @@ Rules:
 4. A finished job is removed even if it was lost to a pause of this process. Otherwise a job that holds the GIL, or
    blocks gevent, for longer than the ttl would be repeated for ever. A job that was lost to an outage runs again,
    because the caller may have given up on storing its result.
+5. A job whose removal lingers runs again if this process crashes. So a removal lingers only while jobs are finished in
+   quick succession, and never if the job has been taken before: that job may be the cause of the crash.
+6. A queue's rank is the priority of the last job that came from it, and then its place in the caller's order. While a
+   queue has a backlog, those of a worse rank are not asked, and their jobs are given back. Now and then, one job is
+   taken from each of them, to see whether a more urgent one has arrived.
 """
 
 from __future__ import annotations
@@ -19,11 +24,12 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle, islice
+from math import inf
 from typing import Any
 
 from replidict.copy.calls import NOTHING, not_current
@@ -48,6 +54,12 @@ LINGER = 0.02
 BATCH_MAX, GROWTH = 64, 4
 """How many jobs are requested at once, and by what factor a queue's share grows while it has a backlog."""
 
+QUICK_JOBS, QUICK_SECONDS = 8, 0.1
+"""Removals linger once this many jobs were finished within this time (rule 5)."""
+
+PROBE_EVERY = 0.25
+"""How often an outranked queue is checked for more urgent jobs, in seconds (rule 6)."""
+
 PAUSE = 5.0
 """For how many seconds no job is requested after a token has reached its limit."""
 
@@ -62,6 +74,14 @@ class _Subscription:
     was_empty: bool = False
     last: JobRequest | None = None
     """The request that may wait, until it has a job."""
+    priority: int = 0
+    place: int = 0
+    needs_probe: bool = False
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Lower ranks are served first (rule 6)."""
+        return self.priority, self.place
 
 
 @dataclass(eq=False, slots=True)
@@ -79,7 +99,8 @@ class Prefetcher:
     """Takes jobs for one consumer. Thread-safe. Only `subscribe`, `take_now` and `close` wait for the cluster.
 
     `room` gets the number of jobs that the caller has, and returns how many more it can take. `wake` is called when
-    `take` may have a job or an error. Any thread may call these two, and they must not block.
+    `take` may have a job or an error. `priority_of` gets the value of a job, and returns its priority, which is at
+    least 0. Any thread may call these three, and they must not block.
     """
 
     def __init__(
@@ -90,9 +111,11 @@ class Prefetcher:
         ttl: float,
         room: Callable[[int], int],
         wake: Callable[[], object],
+        priority_of: Callable[[Any], int],
     ) -> None:
         self._copy, self._codec, self._timeout = copy, codec, timeout
         self._ttl, self._room, self._wake = ttl, room, wake
+        self._priority_of = priority_of
         self._queues: dict[str, _Subscription] = {}  # the one that was served longest ago comes first
         self._asked: set[JobRequest] = set()  # not answered yet
         self._changed: deque[JobRequest] = deque()  # filled by the node's thread
@@ -102,17 +125,33 @@ class Prefetcher:
         self._finishing: dict[tuple[bytes, int], HeldLease] = {}  # finished jobs that may still exist
         self._error: ReplidictError | None = None
         self._paused_until = 0.0
-        self._is_closed = False
+        self._probe_at = 0.0
+        self._finished_at = deque([-inf], maxlen=QUICK_JOBS)
         self._lock = threading.RLock()
         self._has_work = threading.Event()
-        self._thread = threading.Thread(target=self._send_regularly, name="replidict prefetcher", daemon=True)
-        self._thread.start()
+        self._has_thread = False  # it ends with the last subscription, so an abandoned consumer leaves nothing behind
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether a request is unanswered, or its job has not been taken yet."""
+        with self._lock:
+            return bool(self._asked or self._ready)
 
     def subscribe(self, prefix: str) -> None:
         """Begin to take the jobs of a queue."""
         run(self._copy, adopting, prefix, True, self._timeout)
         with self._lock:
             self._queues.setdefault(prefix, _Subscription(JobSpec(prefix, self._ttl)))
+            if not self._has_thread:
+                threading.Thread(target=self._send_regularly, name="replidict prefetcher", daemon=True).start()
+                self._has_thread = True
+
+    def prefer(self, prefixes: Iterable[str]) -> None:
+        """Among jobs of the same priority, serve the queues in this order instead of in turns."""
+        with self._lock:
+            for place, prefix in enumerate(prefixes):
+                if prefix in self._queues:
+                    self._queues[prefix].place = place
 
     def unsubscribe(self, prefix: str) -> None:
         """Stop taking the jobs of a queue, and give back those that the caller has not got."""
@@ -124,6 +163,7 @@ class Prefetcher:
             self._ready = deque(each for each in self._ready if each not in unwanted)
             self._ended += unwanted
             self._send(takes=False)
+            self._send_soon()  # lets the thread end
 
     def step(self) -> bool:
         """Request more jobs if it is time. Call this whenever the room may have grown. Returns whether `take` has a job
@@ -153,6 +193,7 @@ class Prefetcher:
                 if request.state is HELD:
                     earlier, job = self._finishing.get(_version_of(request)), self._begin(request)
                     if earlier is None or not earlier.was_paused:
+                        self._plan_probes()
                         return job
                     self._end(job, DONE)  # it has come back before its removal (rule 4)
             return None
@@ -174,8 +215,13 @@ class Prefetcher:
 
     def finish(self, job: Prefetched) -> None:
         """Remove a job, also after `close`. Except for rule 4, no ending has an effect on a job that was lost."""
-        self._finishing[_version_of(job.request)] = job.request.lease
-        self._end(job, DONE)
+        with self._lock:
+            self._finishing[_version_of(job.request)] = job.request.lease
+            self._end(job, DONE)
+            now = time.monotonic()
+            if job.attempts > 1 or now - self._finished_at[0] > QUICK_SECONDS:  # rule 5
+                self._send()
+            self._finished_at.append(now)
 
     def fail(self, job: Prefetched, reason: str) -> None:
         """Mark a job as failed."""
@@ -191,11 +237,9 @@ class Prefetcher:
     def close(self) -> None:
         """Stop taking jobs, and wait until all endings are applied, if the cluster can be reached."""
         with self._lock:
-            self._is_closed = True
             for prefix in list(self._queues):
                 self.unsubscribe(prefix)
             self._send(takes=False)
-        self._has_work.set()
         if self._error is None and self._copy.proposals.busy:
             with suppress(ReplidictError):  # the endings stay queued
                 run(self._copy, Waiter.write, NOTHING, self._timeout)
@@ -230,10 +274,10 @@ class Prefetcher:
             job.request.plan(ending)
             self._taken.discard(job.request)
             self._ended.append(job.request)
-            if self._is_closed:
-                self._send(takes=False)
-            else:
+            if self._queues:
                 self._send_soon()
+            else:
+                self._send(takes=False)
 
     def _new_request(self, spec: JobSpec) -> JobRequest:
         request = self._copy.locks.request(spec, do_nothing)
@@ -262,17 +306,47 @@ class Prefetcher:
                 continue
             self._asked.discard(request)
             if state is WAITING:
+                queue.was_empty = True
                 continue
             if request is queue.last:
                 queue.last = None
                 queue.was_empty = request.asked.result is not True
                 queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
             if state is HELD:
-                self._ready.append(request)
+                self._on_grant(queue, request)
             elif request.error is not None:
                 self._on_refusal(request.error)
             elif state is REFUSED:
                 self._forget(request)
+
+    def _on_grant(self, queue: _Subscription, request: JobRequest) -> None:
+        if len(self._queues) > 1:
+            assert request.job is not None
+            with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
+                queue.priority = self._priority_of(self._codec.decode(request.job.key, request.job.item.value))
+            if queue.rank > self._best_rank():
+                queue.batch = 1
+                self._pass_over(request)
+                self._send_soon()
+                return
+        self._ready.append(request)
+
+    def _pass_over(self, request: JobRequest) -> None:
+        """Give back a job that the caller has not got."""
+        self._ended.append(request)
+        self._queues[request.name].was_empty = False
+
+    def _best_rank(self) -> tuple[float, int]:
+        """Return the best rank among the queues that seem to have a backlog."""
+        return min([queue.rank for queue in self._queues.values() if not queue.was_empty], default=(inf, 0))
+
+    def _plan_probes(self) -> None:
+        """This is called only when the caller gets a job, so that probes can't crowd out the work."""
+        if (now := time.monotonic()) >= self._probe_at:
+            self._probe_at = now + PROBE_EVERY
+            best = self._best_rank()
+            for queue in self._queues.values():
+                queue.needs_probe = (0, queue.place) <= best < queue.rank
 
     def _on_refusal(self, error: ReplidictError) -> None:
         if not isinstance(error, TooManyRequests):
@@ -283,10 +357,14 @@ class Prefetcher:
             logger.warning("this worker takes no jobs for %g s: %s. Prefetch less, or use more tokens", PAUSE, error)
 
     def _unasked(self) -> list[_Subscription]:
-        """Return the queues in which no request is under way."""
+        """Return the queues in which no request is under way, except those that are outranked."""
         if self._error is not None or time.monotonic() < self._paused_until:
             return []
-        return [queue for queue in self._queues.values() if queue.last is None]
+        queues = [queue for queue in self._queues.values() if queue.last is None]
+        if not queues or len(self._queues) == 1:
+            return queues
+        best = self._best_rank()
+        return [queue for queue in queues if queue.needs_probe or queue.rank <= best]
 
     def _free(self) -> int:
         return self._room(len(self._taken)) - len(self._ready) - len(self._asked)
@@ -296,15 +374,18 @@ class Prefetcher:
             self._has_work.set()
 
     def _send_regularly(self) -> None:
-        while not self._is_closed and self._copy.failure is None:
+        while True:
             self._has_work.wait()
             time.sleep(LINGER)
             self._has_work.clear()
             with self._lock:
                 self._collect()
                 while self._ready and len(self._ready) > self._room(len(self._taken)):  # rule 2
-                    self._ended.append(self._ready.pop())
+                    self._pass_over(self._ready.pop())
                 self._send()
+                if not self._queues or self._copy.failure is not None:
+                    self._has_thread = False
+                    return
 
     def _send(self, takes: bool = True) -> None:
         """Send the endings, and as many requests as there is room for, in one batch."""
@@ -337,13 +418,15 @@ class Prefetcher:
             forget()
 
     def _ask(self) -> None:
-        shares = Counter(islice(cycle(self._unasked()), max(min(self._free(), BATCH_MAX), 0)))
+        queues = sorted(self._unasked(), key=lambda queue: (not queue.needs_probe, queue.rank))
+        shares = Counter(islice(cycle(queues), max(min(self._free(), BATCH_MAX), 0)))
         for queue, share in shares.items():
             for left in reversed(range(min(share, queue.batch))):
                 request = self._new_request(queue.spec)
                 self._copy.locks.ask(request, queue.spec, wait=not left, later=True)
                 self._asked.add(request)
             queue.last = request
+            queue.needs_probe = False
             self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)
 
 

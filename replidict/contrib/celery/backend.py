@@ -21,7 +21,9 @@ from replidict import DictFull, ReplidictError
 from replidict.api.for_adapters import BlindWrite, Lookup
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.result_quota import quota_of
+from replidict.contrib.celery.room import expected_quotas
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
+from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
 
 Meta: TypeAlias = dict[str, Any]
@@ -51,6 +53,8 @@ class ReplidictBackend(KeyValueStoreBackend):
         self.group_keyprefix = self._site.folder("groups")
         self._failure_expires = app.conf.get("result_failure_expires")
         self._unfinished: dict[str, int] = {}  # the key and revision of the last write, unless it was a success
+        expected_quotas[self.task_keyprefix] = self._site.max_bytes
+        check_backend(app.conf)
 
     @override
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
@@ -78,8 +82,11 @@ class ReplidictBackend(KeyValueStoreBackend):
         return self._site.call(lambda d: d.get(key, linearizable=True))
 
     @override
-    def mget(self, keys: Iterable[str]) -> dict[str, Any]:
-        return self._site.call(lambda d: d.get_many(keys, linearizable=True))
+    def mget(self, keys: Iterable[str]) -> list[Any]:
+        """Return a value or None for each key, as Redis does. Airflow relies on that."""
+        wanted = list(keys)
+        found = self._site.call(lambda d: Lookup(d, True, None).keys(wanted))
+        return [found[key].value() if key in found else None for key in wanted]
 
     @override
     def set(self, key: str, value: Any) -> None:
@@ -189,8 +196,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             for each in _leaves(parent)
             if not each._cache
         ]
-        found = self._site.call(lambda d: Lookup(d, True, None).keys(keys))
-        token = _read_ahead.set({key: found[key].value() if key in found else None for key in keys})
+        token = _read_ahead.set(dict(zip(keys, self.mget(keys), strict=True)))
         try:
             check()
         finally:

@@ -2,6 +2,8 @@
 
 A listener registers itself, and watches a key. A sender finds the listeners in its own copy, and announces the message
 on their keys. So nothing is written if nobody listens, and no message is ever stored.
+
+A message that exceeds `max_value_bytes` is sent in pieces. Each is a list: an id, the whole length, and some text.
 """
 
 from __future__ import annotations
@@ -9,14 +11,19 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from fnmatch import fnmatchcase
 
 from replidict import DictFull, DiskFull, HistoryLost, Registration
 from replidict.api.for_adapters import NewValues, announce
 from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.errors import ValueTooLarge
 
 REGISTER_EVERY = 3.0
 """How often a listener tries to register itself while the dict is full, in seconds."""
+
+UNFINISHED_FOR = 60.0
+"""How long a listener waits for the next piece of a message, in seconds."""
 
 
 class BroadcastListener:
@@ -26,6 +33,7 @@ class BroadcastListener:
         self._site, self._d, self._exchange, self._pattern = site, d, exchange, pattern
         self._registration: Registration[str] | None = None
         self._register_at = 0.0
+        self._unfinished: dict[str, tuple[str, float]] = {}  # the text so far and its deadline, by id
         d.barrier()  # so that the watch begins now
         self._messages = NewValues(d, site.folder("broadcasts", exchange) + pattern, wake)
         try:
@@ -57,8 +65,30 @@ class BroadcastListener:
                 logger.warning(
                     "this process was disconnected or too slow, and may have missed broadcasts of %r", self._exchange
                 )
-            else:
-                return None if event is None else event.value
+                continue
+            if event is None:
+                self._drop_overdue()
+                return None
+            message: str | None = event.value
+            match event.value:
+                case [str(name), int(length), str(piece)]:
+                    message = self._join(name, length, piece)
+            if message is not None:
+                return message
+
+    def _join(self, name: str, length: int, piece: str) -> str | None:
+        """Add a piece to its message, and return the message if it is complete."""
+        text = self._unfinished.pop(name, ("", 0))[0] + piece
+        if len(text) == length:
+            return text
+        self._unfinished[name] = text, time.monotonic() + UNFINISHED_FOR
+        return None
+
+    def _drop_overdue(self) -> None:
+        for name, (_, deadline) in list(self._unfinished.items()):
+            if time.monotonic() > deadline:
+                del self._unfinished[name]
+                logger.warning("only a part of a large broadcast of %r has arrived, and is ignored", self._exchange)
 
     def close(self) -> None:
         """Stop listening."""
@@ -73,7 +103,24 @@ def broadcast(site: Site, d: Dict, exchange: str, routing_key: str, message: str
         d.barrier()
     for pattern in {pattern for _, pattern in d.scan(site.folder("routes", "listeners", exchange))}:
         if pattern == routing_key or (is_pattern(pattern) and fnmatchcase(routing_key, pattern.replace("#", "*"))):
-            announce(d, site.folder("broadcasts", exchange) + pattern, message, wait)
+            _announce_whole(d, site.folder("broadcasts", exchange) + pattern, message, wait)
+
+
+def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
+    """Announce a message, in as many pieces as it takes."""
+    with suppress(ValueTooLarge):
+        announce(d, key, message, wait)
+        return
+    name = uuid.uuid4().hex
+    start, size = 0, len(message) // 2 + 1
+    while start < len(message):
+        try:
+            announce(d, key, [name, len(message), message[start : start + size]], wait)
+            start += size
+        except ValueTooLarge:
+            size //= 2
+            if not size:
+                raise
 
 
 def is_pattern(routing_key: str) -> bool:

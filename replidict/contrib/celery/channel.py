@@ -5,25 +5,39 @@ A message is a job whose value is the message as JSON. The consumer holds the jo
 
 from __future__ import annotations
 
+import json as plain_json
 import os
 import re
-import sys
 import uuid
-from collections.abc import Callable
-from datetime import UTC, datetime
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from queue import Empty
 from types import SimpleNamespace
 from typing import Any, TypeAlias
 
+from kombu.exceptions import OperationalError
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 from typing_extensions import override
 
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
-from replidict.contrib.celery.site import PAGE, Dict, MessageTooLarge, Site, is_in_task, logger
+from replidict.contrib.celery.etas import EtaLimit
+from replidict.contrib.celery.reply_queues import is_reply_queue, renew_reply_queue
+from replidict.contrib.celery.room import RoomCheck
+from replidict.contrib.celery.site import (
+    PAGE,
+    ClusterUnavailable,
+    Dict,
+    MaybeSent,
+    MessageTooLarge,
+    Site,
+    logger,
+)
+from replidict.contrib.celery.unused_settings import warn_of_unused
 from replidict.contrib.celery.worker import note_refused_retry
 from replidict.contrib.opened import in_use
 
@@ -32,17 +46,6 @@ Payload: TypeAlias = dict[str, Any]
 
 TRANSIENT = 1
 """The delivery mode of events."""
-
-HELD_MAX = 100
-"""If a worker with a token holds this many messages, further tasks wait for their ETA in the queue. Otherwise they
-could use up the 10,000 jobs that all workers of the token may hold together."""
-
-SENDER_SHARE, TASK_SHARE = 0.9, 0.97
-"""How much of the dict's limit may be in use when a program, or a running task, sends a message. The rest is for
-results and retries. Celery would lose those, and their callers would wait for ever."""
-
-CHECKS_PER_LIMIT = 10_000
-"""How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
 
 
 class ReplidictChannel(virtual.Channel):
@@ -57,8 +60,13 @@ class ReplidictChannel(virtual.Channel):
         self._wake: Callable[[], None] = connection.wake
         self._pid = os.getpid()
         self._prefetcher: Prefetcher | None = None
-        self._held_max = sys.maxsize
-        self._bytes_until_check = 0
+        self._eta_limit: EtaLimit | None = None
+        self._room_check = RoomCheck(self._site)
+        self._order = connection.client.transport_options.get("queue_order_strategy")
+        self._arguments: dict[str, list[str]] = {}  # those of each queue, until it is known whether they matter
+        self._declared_for_replies: str | None = None
+        self.reply_queues: set[str] = set()
+        """The prefixes of the consumed queues of `rpc://`."""
         self._consumed: dict[str, tuple[str, bool]] = {}  # the name and `no_ack` of each queue, by prefix
         self._jobs: dict[str, Prefetched] = {}  # the unacknowledged messages, by delivery tag
         self._listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = connection.listeners
@@ -80,11 +88,34 @@ class ReplidictChannel(virtual.Channel):
     # -- queues and bindings ------------------------------------------------------------------------------------------
 
     @override
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **kwargs: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **kwargs)
+
+    @override
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
+        arguments = kwargs.get("arguments") or {}
+        if not queue or not is_reply_queue(queue, kwargs.get("auto_delete", False)):
+            declared = super().queue_declare(queue, passive, **kwargs)
+            if arguments:
+                self._arguments[declared.queue] = list(arguments)
+            return declared
+        self._declared_for_replies = queue
+        try:
+            if expires_ms := arguments.get("x-expires"):
+                self._site.call(partial(renew_reply_queue, self._site, queue, expires_ms / 1000))
+            return super().queue_declare(queue, passive, **kwargs)
+        except ClusterUnavailable as error:
+            raise OperationalError(str(error)) from error  # `delay()` would retry a connection error for ever
+
+    def _warn_of_arguments(self, queue: str) -> None:
+        if queue in self._arguments:
+            warn_of_unused("the queue argument", self._arguments.pop(queue))
+
+    @override
     def _size(self, queue: str) -> int:
         def count(d: Dict) -> int:
             d.barrier()
-            counts = d.queue(self._prefix(queue)).counts()
-            return counts.waiting + counts.delayed
+            return d.queue(self._prefix(queue)).counts().waiting  # with Redis, workers would hold the delayed jobs
 
         return self._site.call(count)
 
@@ -93,11 +124,10 @@ class ReplidictChannel(virtual.Channel):
         def purge(d: Dict) -> int:
             d.barrier()
             prefix, removed = self._prefix(queue), 0
-            for state in ("delayed", "waiting"):
-                while jobs := d.queue(prefix).scan(state, limit=PAGE):
-                    removed += d.delete_many(f"{prefix}{job.number:016}" for job in jobs)
-                    if len(jobs) < PAGE:
-                        break
+            while jobs := d.queue(prefix).scan("waiting", limit=PAGE):
+                removed += d.delete_many(f"{prefix}{job.number:016}" for job in jobs)
+                if len(jobs) < PAGE:
+                    break
             return removed
 
         return self._site.call(purge)
@@ -122,7 +152,11 @@ class ReplidictChannel(virtual.Channel):
     ) -> None:
         exchange, routing_key = exchange or "amq.direct", routing_key or ""
         self.state.binding_declare(queue, exchange, routing_key, arguments)
+        warn_of_unused("the binding argument", arguments or ())
+        if self._declared_for_replies == queue:
+            self._declared_for_replies = None  # `rpc://` binds nothing
         if self._is_broadcast(exchange):
+            self._arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
             self._listen(queue)
             return
         key = self._site.folder("routes", "bindings", exchange, queue) + routing_key
@@ -200,10 +234,34 @@ class ReplidictChannel(virtual.Channel):
         if not exchange:
             self._put(routing_key, message)
         elif self._is_broadcast(exchange) or self._has_listeners(exchange):
-            wait = properties.get("delivery_mode") != TRANSIENT or exchange.endswith(".pidbox")
-            self._site.call(lambda d: broadcast(self._site, d, exchange, routing_key or "", json.dumps(message), wait))
+            self._broadcast(message, exchange, routing_key or "")
         else:
-            self.typeof(exchange).deliver(message, exchange, routing_key, **kwargs)
+            self._route(message, exchange, routing_key)
+
+    def _broadcast(self, message: Payload, exchange: str, routing_key: str) -> None:
+        is_control = exchange.endswith(".pidbox")
+        wait = is_control or message["properties"].get("delivery_mode") != TRANSIENT
+
+        def send(d: Dict) -> None:
+            broadcast(self._site, d, exchange, routing_key, json.dumps(message), wait)
+
+        if is_control:  # a worker that greets the others survives only connection errors
+            self._site.call(send)
+        else:
+            self._site.send_once(send, message["headers"].get("id"))
+
+    def _route(self, message: Payload, exchange: str, routing_key: str) -> None:
+        """Put a message into each queue that is bound to its key. Once one has it, kombu must not start again."""
+        queues = sorted(self._lookup(exchange, routing_key))
+        for done, queue in enumerate(queues):
+            try:
+                self._put(queue, message)
+            except ClusterUnavailable as error:
+                if not done:
+                    raise
+                raise MaybeSent(
+                    f"the message was queued in {queues[:done]}, but not in {queues[done:]}: {error}"
+                ) from error
 
     def _has_listeners(self, exchange: str) -> bool:
         """Whether an exchange that this connection has not declared is a fanout, as for Celery's `Broadcast` queues."""
@@ -216,38 +274,19 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def _put(self, queue: str, message: Payload, **kwargs: Any) -> None:
-        # After an unknown outcome, kombu sends the same properties again. A task with an ETA is then still queued.
-        unique = (
-            message["properties"].setdefault("delivery_tag", uuid.uuid4().hex)
-            if message["headers"].get("eta")
-            else None
-        )
+        self._warn_of_arguments(queue)
         text, priority = json.dumps(message), self._get_message_priority(message)
 
         def put(d: Dict) -> None:
-            self._bytes_until_check -= len(text)
-            if self._bytes_until_check < 0 and not message["headers"].get("retries"):
-                self._check_room(d, queue)
-            d.queue(self._prefix(queue)).put(text, priority=priority, unique=unique and str(unique))
+            if not message["headers"].get("retries"):
+                self._room_check.before_put(d, queue, len(text))
+            d.queue(self._prefix(queue)).put(text, priority=priority)
 
         try:
-            self._site.call(put)
-        except (MessageTooLarge, DictFull, DiskFull) as error:
+            self._site.send_once(put, message["headers"].get("id"))
+        except (MessageTooLarge, MaybeSent, DictFull, DiskFull) as error:
             note_refused_retry(message["headers"], error)
             raise
-
-    def _check_room(self, d: Dict, queue: str) -> None:
-        """Raise `DictFull` if the room that is left is needed to finish the accepted tasks."""
-        status, share = d.status(), TASK_SHARE if is_in_task() else SENDER_SHARE
-        if (limit := status.max_dict_bytes) and status.dict_bytes > share * limit:
-            d.barrier()  # the size may be out of date
-            if (size := d.status().dict_bytes) > share * limit:
-                raise DictFull(
-                    f"the message for the queue {queue!r} was not sent: the dict has {size:,} of at most {limit:,} "
-                    "bytes, and the rest is kept for running tasks. Let the workers catch up, delete keys, or give the "
-                    "members more memory or a higher max_dict_bytes"
-                )
-        self._bytes_until_check = (limit or 0) // CHECKS_PER_LIMIT
 
     # -- receiving ----------------------------------------------------------------------------------------------------
 
@@ -255,9 +294,12 @@ class ReplidictChannel(virtual.Channel):
         if self._prefetcher is None:
             d = self._lasting_dict()
             self._room(0)  # creates `qos`, before another thread can
-            self._prefetcher = prefetcher_of(d, self._site.ttl, self._room, self._wake)
-            self._held_max = HELD_MAX if has_token(d) else sys.maxsize
+            self._prefetcher = prefetcher_of(d, self._site.ttl, self._room, self._wake, self._priority_of)
+            self._eta_limit = EtaLimit(d) if has_token(d) else None
         return self._prefetcher
+
+    def _priority_of(self, text: str) -> int:
+        return int(self._get_message_priority(plain_json.loads(text)))
 
     def _room(self, held: int) -> int:
         if "can_consume" in vars(self.qos):  # replaced by Celery for `worker_disable_prefetch`
@@ -266,20 +308,50 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any) -> None:
+        self._warn_of_arguments(queue)
+        warn_of_unused("the consumer argument", kwargs.get("arguments") or ())
         self._listen(queue)
         if self._has_jobs(queue):
-            self._site.call(lambda _: self._started().subscribe(self._prefix(queue)), patient=False)
+            if queue == self._declared_for_replies:
+                self.reply_queues.add(self._prefix(queue))
+            else:
+                self._subscribe(self._prefix(queue))
             self._consumed[self._prefix(queue)] = queue, no_ack
+            self._order_queues()
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         self._wake()
+
+    def _subscribe(self, prefix: str) -> None:
+        self._site.call(lambda _: self._started().subscribe(prefix), patient=False)
+
+    def _order_queues(self) -> None:
+        if self._prefetcher is not None and self._order in ("priority", "sorted"):
+            by_name = sorted(self._consumed, key=self._consumed.__getitem__)
+            self._prefetcher.prefer(by_name if self._order == "sorted" else self._consumed)
+
+    @contextmanager
+    def taking_replies(self) -> Iterator[None]:
+        """Take jobs from the queues of `rpc://`. Its consumer is never cancelled, but must hold nothing between two
+        calls of `get`, because `ready()` reads the queue through another connection."""
+        with ExitStack() as stack:
+            for prefix in list(self.reply_queues):
+                self._subscribe(prefix)
+                stack.callback(self._started().unsubscribe, prefix)
+            yield
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether the cluster has yet to say if it has a job for this channel."""
+        return self._prefetcher is not None and self._prefetcher.is_asking
 
     @override
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
         if queue is not None and self._pid == os.getpid():
-            if self._consumed.pop(self._prefix(queue), None):
-                self._started().unsubscribe(self._prefix(queue))
+            self.reply_queues.discard(self._prefix(queue))
+            if self._consumed.pop(self._prefix(queue), None) and self._prefetcher is not None:
+                self._prefetcher.unsubscribe(self._prefix(queue))
             self._stop_listening(queue)
 
     def step(self) -> bool:
@@ -319,7 +391,7 @@ class ReplidictChannel(virtual.Channel):
             logger.error("a job of %r is not a message of Celery, and is marked as failed: %r", job.prefix, error)
             prefetcher.fail(job, f"not a message of Celery: {error!r}")
             return None
-        if len(self._jobs) >= self._held_max and (delay := _seconds_until_eta(payload)) > 0:
+        if self._eta_limit is not None and (delay := self._eta_limit.delay_of(payload, len(self._jobs))):
             prefetcher.give_back(job, delay, count=False)
             return None
         if job.attempts > 1:
@@ -397,11 +469,3 @@ def _parse(text: str) -> Payload:
     if (encoding := payload["properties"].get("body_encoding")) not in (None, "base64"):
         raise ValueError(f"unknown body_encoding {encoding!r}")
     return payload
-
-
-def _seconds_until_eta(payload: Payload) -> float:
-    """Return the time until a task is due, or 0 if it has no ETA with a time zone."""
-    try:
-        return (datetime.fromisoformat(payload["headers"]["eta"]) - datetime.now(UTC)).total_seconds()
-    except (KeyError, TypeError, ValueError):
-        return 0.0

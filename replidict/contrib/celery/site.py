@@ -7,6 +7,7 @@ The keys under the prefix:
     routes/listeners/EXCHANGE/...       who listens to broadcasts; each key has its listener's lease
     broadcasts/EXCHANGE/...             only ever seen by watches
     results/TASK                        the only keys with a quota
+    reply-queues/QUEUE                  when a queue of `rpc://` expires
     groups/GROUP, chords/GROUP/...
     APP/...                             beat
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import re
+import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
@@ -25,13 +27,14 @@ from urllib.parse import quote
 
 from celery import current_task
 from celery.exceptions import ImproperlyConfigured
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
 from replidict import (
     DictFull,
     DiskFull,
     EncodingError,
     NotCommitted,
+    OutcomeUnknown,
     ReplicatedDict,
     ReplidictError,
     SecurityError,
@@ -55,12 +58,20 @@ OUTAGE_MAX = 600.0
 RETRY_AFTER = 0.5
 """The time between two attempts to connect, in seconds."""
 
+RETRY_SHARE = 0.25
+"""The part of `timeout` that each of Celery's further attempts gets, after a call has waited for all of it. By default,
+Celery makes up to five, and `delay()` must end before a web server kills its caller at 30 seconds."""
+
 PAGE = 500
 """How many keys are read or deleted at once."""
 
 
 class ClusterUnavailable(ConnectionError):
     """The dict can't be used at the moment. Celery connects again after this error."""
+
+
+class MaybeSent(OperationalError):
+    """A message may have been sent, or may still be. This is no connection error, so kombu doesn't send it again."""
 
 
 class MessageTooLarge(EncodeError, EncodingError):
@@ -84,6 +95,8 @@ class Site:
         settings["copy"] = copied is None or [*copied, self.folder("routes")]
         self._opener = opener(None, self.prefix, settings, None)
         self._was_open = False
+        self._timeout: float = settings.get("timeout", 10.0)
+        self._retrying = threading.local()  # `until` says how long a thread's calls count as further attempts
         self._patient: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
 
     def folder(self, *names: str) -> str:
@@ -101,19 +114,41 @@ class Site:
         run the function again on a new connection. By default, only the calls of a running task are patient."""
         if patient is None:
             patient = is_in_task()
-        deadline, has_warned = time.monotonic() + OUTAGE_MAX, False
+        began, has_warned = time.monotonic(), False
+        is_retry = began < getattr(self._retrying, "until", 0)
         while True:
             d = None
             try:
                 d = self.open()
-                return function(self._patient_view(d) if patient else d)
+                if patient:
+                    return function(self._patient_view(d))
+                return function(with_timeout(d, RETRY_SHARE * self._timeout) if is_retry else d)
             except ReplidictError as error:
-                if not (patient and self.may_pass(error, d) and time.monotonic() < deadline):
+                now = time.monotonic()
+                if not (patient and self.may_pass(error, d) and now < began + OUTAGE_MAX):
+                    if now - began > self._timeout / 2:
+                        self._retrying.until = now + 1.5 * self._timeout
                     raise self.convert(error) from error.__cause__
                 if not has_warned:
                     logger.warning("waiting up to %g s for the cluster: %s", OUTAGE_MAX, error)
                     has_warned = True
             time.sleep(RETRY_AFTER)
+
+    def send_once(self, send: Callable[[Dict], object], task_id: str | None) -> None:
+        """Like `call`, for a function that sends a message. Raises `MaybeSent` if its outcome is unknown."""
+
+        def attempt(d: Dict) -> None:
+            try:
+                send(d)
+            except OutcomeUnknown as error:
+                what = f"the task {task_id}" if task_id else "the message"
+                raise MaybeSent(
+                    f"{what} may have been queued, but the cluster has not confirmed it. Check that a majority of the "
+                    "nodes is reachable, and send it again only if it is safe to repeat"
+                ) from error
+
+        self.call(attempt)
+        self._retrying.until = 0
 
     def may_pass(self, error: ReplidictError, d: Dict | None) -> bool:
         """Whether it makes sense to wait, and to repeat a call. `d` is its dict, or None if opening has failed."""
@@ -130,11 +165,11 @@ class Site:
 
     def convert(self, error: ReplidictError) -> Exception:
         """Return the error that Celery should see. It is `ClusterUnavailable` if another attempt may succeed."""
-        if isinstance(error, EncodingError):
-            return MessageTooLarge(str(error)) if isinstance(error, ValueTooLarge) else error
+        if isinstance(error, ValueTooLarge):
+            return MessageTooLarge(f"{error}. To raise the limit, set max_value_bytes on all nodes and in both URLs")
         if isinstance(error, MissingRight):
             return MissingRight(f"{error}: Celery needs write access to {self.prefix}")
-        return error if isinstance(error, DictFull | DiskFull) else ClusterUnavailable(str(error))
+        return error if isinstance(error, EncodingError | DictFull | DiskFull) else ClusterUnavailable(str(error))
 
 
 _site = lru_cache(maxsize=64)(Site)

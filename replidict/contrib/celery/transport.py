@@ -7,7 +7,7 @@ import os
 import socket
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from math import inf
 from typing import Any
@@ -21,6 +21,8 @@ from replidict import ReplicatedDict, ReplidictError, __version__
 from replidict.contrib.celery.broadcasts import BroadcastListener
 from replidict.contrib.celery.channel import ReplidictChannel
 from replidict.contrib.celery.site import ClusterUnavailable, Site, masked, site_of
+from replidict.contrib.celery.unused_settings import check_broker
+from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
 from replidict.contrib.opened import in_use
 
@@ -64,6 +66,7 @@ class ReplidictTransport(virtual.Transport):
         if len(set(self.client.alt)) > 1:
             raise ImproperlyConfigured("give one broker URL with all nodes: replidict://?connect=HOST:PORT,HOST:PORT")
         self.client.cycle = None  # kombu can't switch to such a URL, not even in a list of one
+        check_broker(self.client)
         return site_of(self.client.hostname, self.client.transport_options)
 
     @override
@@ -124,6 +127,16 @@ class ReplidictTransport(virtual.Transport):
     @override
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline = time.monotonic() + (inf if timeout is None else timeout)
+        with ExitStack() as stack:
+            awaiting_replies = [channel for channel in self.channels if channel.reply_queues]
+            for channel in awaiting_replies:
+                stack.enter_context(channel.taking_replies())
+            self._deliver_by(deadline, awaiting_replies)
+
+    def _deliver_by(self, deadline: float, awaiting_replies: list[ReplidictChannel]) -> None:
+        """Deliver one message, or raise `TimeoutError`. A request for replies ends with this call, so it gets time for
+        its answer, however near the deadline is."""
+        extended = max(deadline, time.monotonic() + READ_WITHIN)
         while True:
             self._woken.clear()
             if self._deliver_next() or self._is_interrupted:
@@ -131,7 +144,8 @@ class ReplidictTransport(virtual.Transport):
                 self.wake()  # more may have arrived for the event loop
                 return
             self._step()
-            if (left := deadline - time.monotonic()) <= 0:
+            is_asking = any(channel.is_asking for channel in awaiting_replies)
+            if (left := (extended if is_asking else deadline) - time.monotonic()) <= 0:
                 raise TimeoutError("no message has arrived")
             self._woken.wait(min(left, CHECK_EVERY))
 

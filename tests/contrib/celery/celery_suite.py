@@ -1,6 +1,6 @@
 """Runs Celery's own tests of tasks, canvas and inspect with Redis and with replidict, and compares the outcomes.
 
-    python -m tests.contrib.celery.celery_suite [-k EXPRESSION]
+    python -m tests.contrib.celery.celery_suite [-k EXPRESSION] [--redis-run FOLDER]
 
 It needs `redis-server`, in which the tests also keep their notes. Each run has a network namespace of its own, because
 some tests dial fixed addresses. The tests that skip every backend but Redis are run with replidict, too.
@@ -73,11 +73,18 @@ def outcomes_in(root: Path) -> dict[str, str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("-k", default="", help="which tests to run, as for pytest")
-    chosen, root = parser.parse_args().k, Path(tempfile.mkdtemp(prefix="celery-suite-"))
+    parser.add_argument("--redis-run", type=Path, help="compare with the folder `redis` of an earlier run")
+    arguments, root = parser.parse_args(), Path(tempfile.mkdtemp(prefix="celery-suite-"))
     fetch("celery")
     print(f"The logs are in {root}", flush=True)
+
+    def run(system: str) -> dict[str, str]:
+        if system == "redis" and arguments.redis_run:
+            return outcomes_in(arguments.redis_run)
+        return outcomes(system, root / system, "-k", arguments.k)
+
     with ThreadPoolExecutor() as pool:
-        redis, ours = pool.map(lambda system: outcomes(system, root / system, "-k", chosen), ["redis", "replidict"])
+        redis, ours = pool.map(run, ["redis", "replidict"])
     print(f"Redis: {dict(Counter(redis.values()))}\nreplidict: {dict(Counter(ours.values()))}")
     worse = [name for name in redis if redis[name] == "passed" != ours.get(name)]
     for name in worse:

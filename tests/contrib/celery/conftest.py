@@ -11,9 +11,14 @@ from tests.support.clusters import QUICK, SECRET, free_addresses
 
 
 @pytest.fixture
-def node(tmp_path, request):
+def max_feature_level():
+    return None
+
+
+@pytest.fixture
+def node(tmp_path, request, max_feature_level):
     """Its parameter is the limit of the dict."""
-    options = replace(QUICK, max_dict_bytes=getattr(request, "param", None))
+    options = replace(QUICK, max_dict_bytes=getattr(request, "param", None), max_feature_level=max_feature_level)
     with ReplicatedDict(
         tmp_path / "node", address=free_addresses(1)[0], secret=SECRET, options=options, timeout=60
     ) as d:

@@ -50,6 +50,10 @@ def app_for(url, **settings):
     def text(size):
         return "x" * size
 
+    @app.task(name="package", shared=False)
+    def package():
+        return sys.modules["replidict"].__path__[0]
+
     return app
 
 
@@ -69,10 +73,13 @@ class Shop:
         self.note, self.total = self.app.tasks["note"], self.app.tasks["total"]
         (root / "runs").touch()
 
-    def start(self, name, *arguments):
-        """Start `celery` with these arguments. Its log is printed at the end."""
+    def start(self, name, *arguments, path=()):
+        """Start `celery` with these arguments. It imports from `path` first. Its log is printed at the end."""
         log = self.root / f"{name}.log"
-        variables = {"SHOP": json.dumps(self._settings), "PYTHONPATH": str(Path(__file__).parents[3])}
+        variables = {
+            "SHOP": json.dumps(self._settings),
+            "PYTHONPATH": os.pathsep.join(map(str, [*path, Path(__file__).parents[3]])),
+        }
         with log.open("w") as file:
             command = [sys.executable, "-m", "celery", "-A", f"{__name__}:app", *arguments]
             process = subprocess.Popen(
@@ -82,9 +89,9 @@ class Shop:
         self._stack.callback(kill, process)
         return process
 
-    def worker(self, name, *arguments):
+    def worker(self, name, *arguments, path=()):
         """Start a worker, and wait until it answers."""
-        process = self.start(name, "worker", "-c2", "-linfo", f"-n{name}@shop", *arguments)
+        process = self.start(name, "worker", "-c2", "-linfo", f"-n{name}@shop", *arguments, path=path)
         deadline = time.monotonic() + TIMEOUT
         while not self.app.control.ping([f"{name}@shop"]):
             assert process.poll() is None and time.monotonic() < deadline, "the worker has not started"

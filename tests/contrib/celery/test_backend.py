@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from celery import exceptions
@@ -38,6 +38,7 @@ def running(task):
         yield
     finally:
         _task_stack.pop()
+        task.pop_request()
 
 
 def callbacks(app):
@@ -57,6 +58,15 @@ def test_nothing_overwrites_a_success(node, app):
     assert 80_000 < node.ttl("celery/results/task") < 86_401
     app.AsyncResult("task").forget()
     assert app.AsyncResult("task").state == "PENDING"
+
+
+def test_mget_returns_a_list_as_with_redis(app):
+    """Airflow's scheduler decodes its items."""
+    backend = app.backend
+    backend.mark_as_done("b", 1)
+    missing, found = backend.mget(map(backend.get_key_for_task, "ab"))
+    assert missing is None and backend.decode_result(found)["result"] == 1
+    assert list(dict(backend.get_many(["a", "b"], interval=0, max_iterations=1))) == ["b"]
 
 
 @pytest.mark.parametrize("watches_max", [0, 100])
@@ -175,6 +185,22 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
     node.queue("celery/queues/backlog/").destroy()
     app.send_task("total", [1])
     assert callbacks(app) == [large, 1]
+
+
+@pytest.mark.parametrize("node", [2**20], indirect=True)
+@pytest.mark.parametrize("sender", ["program", "task"])
+def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
+    """That holds before any worker has set the quota. Chains continue when the results have filled it."""
+    total, large = app.tasks["total"], "x" * 20_000
+    with running(total) if sender == "task" else nullcontext(), pytest.raises(DictFull):
+        for _ in range(100):
+            total.delay(large)
+    assert node.status().dict_bytes > 0.6 * 2**20
+    for number in range(20):
+        app.backend.mark_as_done(f"task-{number}", large)
+    assert node.quotas()[0].evicted
+    with running(total):
+        total.delay(1)
 
 
 def test_a_slow_chord_keeps_its_first_parts(node, app):

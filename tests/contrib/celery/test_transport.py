@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
-from unittest.mock import Mock
+from math import inf
+from unittest.mock import Mock, patch
 
 import pytest
 from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, Consumer, Exchange, Queue
 from kombu.common import Broadcast
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
-from replidict import AccessDenied, HistoryLost, Options, OutcomeUnknown
+from replidict import AccessDenied, HistoryLost, NotCommitted, Options, OutcomeUnknown, ReplicatedDict
 from replidict import Queue as JobQueue
 from replidict.api.for_adapters import NewValues, announce
 from replidict.contrib import opened
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.celery import Scheduler, channel
+from replidict.contrib.celery import Scheduler, etas, site
 from replidict.contrib.celery.worker import ConsumerStep
 from replidict.copy import leases, locks
 from replidict.machine.commands import EndLeases
@@ -46,6 +47,12 @@ class Receiver:
         self.connection.drain_events(timeout=TIMEOUT)
         return self.messages[-1]
 
+    def work(self, count):
+        """Acknowledge that many messages, and return their texts as one."""
+        for _ in range(count):
+            self.next().ack()
+        return "".join(each.payload for each in self.messages[-count:])
+
     def run_until(self, condition):
         def turn():
             with suppress(TimeoutError):
@@ -73,12 +80,55 @@ def test_queues_share_one_limit_and_take_turns(node, connection):
     send(connection, "a", *"aaaaaa")
     send(connection, "b", *"bbbbbb")
     receiver = Receiver(connection, "a", "idle", "b", prefetch_count=1)
-    for _ in range(4):
-        receiver.next().ack()
-    assert [each.payload for each in receiver.messages] == [*"abab"]
+    assert receiver.work(4) == "abab"
     receiver.consumer.qos(prefetch_count=3)
     receiver.run_until(lambda: len(receiver.messages) == 7)
     assert counts(node, "a").running + counts(node, "b").running == 3
+
+
+@pytest.mark.parametrize(
+    ("strategy", "priorities", "order"),
+    [
+        ("round_robin", (5, 9, 0), "cccaaabbb"),
+        ("priority", (0, 0, 0), "bbbcccaaa"),
+        ("priority", (0, 1, 0), "cccaaabbb"),
+        ("sorted", (0, 0, 0), "aaabbbccc"),
+    ],
+)
+def test_priorities_hold_across_queues(url, strategy, priorities, order):
+    """As with Redis, the priority of a message counts first, and then `queue_order_strategy`."""
+    with Connection(url, transport_options={"queue_order_strategy": strategy}) as connection:
+        for queue, priority in zip("abc", priorities, strict=True):
+            send(connection, queue, *queue * 3, priority=priority)
+        receiver = Receiver(connection, "b", "idle", "c", "a", prefetch_count=1)
+        assert receiver.work(9) == order
+        assert not any("redelivered" in each.delivery_info for each in receiver.messages)
+
+
+def test_an_urgent_message_is_found_in_an_outranked_queue(connection, monkeypatch):
+    """It doesn't wait for the backlog of the other queue."""
+    monkeypatch.setattr(prefetch, "PROBE_EVERY", 0)
+    send(connection, "a", *"aaaa", priority=5)
+    send(connection, "b", *"bb", priority=9)
+    receiver = Receiver(connection, "a", "b", prefetch_count=1)
+    first = receiver.next()
+    send(connection, "b", "!", priority=0)
+    first.ack()
+    assert receiver.work(6) == "!aaabb"
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_an_acknowledgement_is_sent_at_once(node, connection, monkeypatch, is_repeated):
+    """The task may be about to crash its worker. One that is repeated doesn't wait even among many quick tasks."""
+    monkeypatch.setattr(prefetch.Prefetcher, "_send_regularly", lambda _: None)
+    monkeypatch.setattr(prefetch, "QUICK_SECONDS", inf if is_repeated else 0.1)
+    send(connection, "a", 1)
+    receiver = Receiver(connection, "idle")
+    if is_repeated:
+        connection.default_channel.basic_get("a").requeue()
+    receiver.run_until(lambda: waiting_requests(node) == 1)
+    connection.default_channel.basic_get("a").ack()
+    wait_until(lambda: not any(counts(node, "a")), "the message is removed")
 
 
 def test_a_busy_worker_passes_on_what_it_has_no_room_for(node, connection):
@@ -103,8 +153,9 @@ def test_idle_workers_take_turns(node, connection):
         assert [each.next().payload for each in receivers] == [1, 2]
 
 
-def test_a_backlog_is_drained_in_batches(node, connection):
+def test_a_backlog_is_drained_in_batches(node, connection, monkeypatch):
     """Taking and acknowledging a message costs much less than one log entry, and keeps the order."""
+    monkeypatch.setattr(prefetch, "QUICK_SECONDS", TIMEOUT)  # even on a busy machine
     send(connection, "a", *range(300))
     before, receiver = node.status().applied_index, Receiver(connection, "a", prefetch_count=32)
     for _ in range(300):
@@ -202,14 +253,23 @@ def test_a_foreign_job_is_set_aside(node, connection):
     wait_until(lambda: counts(node, "a").failed == 4, "they have failed")
 
 
-def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch):
-    """Beyond a number, they wait in the queue."""
-    monkeypatch.setattr(channel, "HELD_MAX", 2)
-    send(connection, "a", *range(5), headers={"eta": (datetime.now(UTC) + timedelta(hours=1)).isoformat()})
+@pytest.mark.parametrize(("limit", "zone"), [("HELD_MAX", UTC), ("HELD_MAX", None), ("HELD_BY_ALL_MAX", UTC)])
+def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, limit, zone):
+    """Beyond a number, they wait in the queue. They are no backlog there, and are not purged."""
+    monkeypatch.setattr(etas, limit, 2)
+    monkeypatch.setattr(etas, "COUNT_WITHIN", TIMEOUT)
+    send(connection, "other", 1, 2)
+    eta = datetime.now(UTC).replace(tzinfo=zone) + timedelta(hours=1)
+    send(connection, "a", *range(5), headers={"eta": eta.isoformat()})
     send(connection, "a", "now")
-    receiver = Receiver(connection, "a")
-    assert [receiver.next().payload for _ in range(3)] == [0, 1, "now"]
-    wait_until(lambda: counts(node, "a").delayed == 3, "the others are delayed")
+    held = [0, 1] if limit == "HELD_MAX" else []
+    with connection.clone() as other:
+        assert all(other.default_channel.basic_get("other") for _ in range(2))
+        receiver = Receiver(connection, "a")
+        assert list(iter(lambda: receiver.next().payload, "now")) == held
+    wait_until(lambda: counts(node, "a").delayed == 5 - len(held), "the others are delayed")
+    own = connection.default_channel
+    assert own.queue_declare("a").message_count == own.queue_purge("a") == 0
 
 
 def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, caplog):
@@ -223,8 +283,9 @@ def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, capl
     assert receiver.next().payload == 3
 
 
-def test_an_unknown_outcome_does_not_double_a_task_with_an_eta(node, url, monkeypatch):
-    """Celery sends the task again, and the queue recognizes it."""
+@pytest.mark.parametrize("is_in_task", [False, True])
+def test_an_unknown_outcome_does_not_double_a_task(node, url, monkeypatch, is_in_task):
+    """Neither Celery nor a patient task sends it again, and the error says that it may run."""
 
     def put(*args, **kwargs):
         monkeypatch.undo()
@@ -232,13 +293,50 @@ def test_an_unknown_outcome_does_not_double_a_task_with_an_eta(node, url, monkey
         raise OutcomeUnknown("no answer")
 
     monkeypatch.setattr(JobQueue, "put", put)
-    app_for(url).send_task("note", countdown=60)
+    with (
+        patch.object(site, "is_in_task", lambda: is_in_task),
+        pytest.raises(OperationalError, match="task first may have been queued"),
+    ):
+        app_for(url).send_task("note", task_id="first")
     assert counts(node, "celery").waiting == 1
 
 
+def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, connection, monkeypatch):
+    """The error says which queues have the message."""
+    queues = [Queue(name, Exchange("orders", "topic"), "#") for name in "ab"]
+
+    def put(*args, **kwargs):
+        monkeypatch.undo()
+        JobQueue.put(*args, **kwargs)
+        monkeypatch.setattr(JobQueue, "put", Mock(side_effect=NotCommitted("no majority")))
+
+    monkeypatch.setattr(JobQueue, "put", put)
+    with pytest.raises(OperationalError, match=r"queued in \['a'\], but not in \['b'\]"):
+        send(connection, "new", 1, exchange="orders", declare=queues, retry=True, retry_policy={"max_retries": 1})
+    assert counts(node, "a").waiting == 1
+
+
+@pytest.mark.parametrize("backend", [None, "rpc://"])
+def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
+    """With the default timeout, `delay()` thus ends within 25 seconds of an outage. The waits are simulated."""
+    app, waits = app_for(url, result_backend=backend), []
+    app.send_task("note")
+
+    def time_out(self, *_, **__):
+        waits.append(self._core.timeout)
+        assert sum(waits) <= 2 * 60
+        raise NotCommitted("no majority")
+
+    monkeypatch.setattr(site, "time", Mock(monotonic=lambda: sum(waits)))
+    monkeypatch.setattr(JobQueue, "put", time_out)
+    monkeypatch.setattr(ReplicatedDict, "barrier", time_out)
+    with pytest.raises(OperationalError, match="no majority"):
+        app.send_task("note")
+
+
 def test_broadcasts_leave_nothing_behind(node, connection):
-    """Each listener gets each message. Without a listener, nothing is written."""
-    bodies = [1, 1, "x" * 2**20]
+    """Each listener gets each message, whatever its size. Without a listener, nothing is written."""
+    bodies = [1, 1, "abc" * 2**19 * 3, 2]
     with connection.clone() as one, connection.clone() as other:
         receivers = [Receiver(each, Broadcast("news"), no_ack=True) for each in (one, other)]
         send(connection, "any", *bodies, exchange="news")
@@ -287,7 +385,7 @@ def test_a_topic_reaches_queues_that_others_have_bound(node, connection):
 
 def test_errors_say_what_to_do(connection, token_url):
     """None of these is retried."""
-    with pytest.raises(EncodeError, match="max_value_bytes"):
+    with pytest.raises(EncodeError, match="max_value_bytes on all nodes and in both URLs"):
         send(connection, "a", "x" * 5 * 2**20, retry=True)
     with Connection(f"{token_url}&prefix=other/") as other, pytest.raises(AccessDenied, match="write access to other/"):
         send(other, "a", 1, retry=True)

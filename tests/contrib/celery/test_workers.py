@@ -11,6 +11,8 @@ from celery import chord, group
 from celery.exceptions import TaskRevokedError
 
 from replidict import DictFull
+from replidict.version import EARLIER_LEVELS
+from tests.compat.old_release import PREVIOUS, sources
 from tests.contrib.celery.shop import TIMEOUT, shop_at
 from tests.support.clusters import wait_until
 from tests.support.serving import curl, ports
@@ -43,6 +45,32 @@ def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
     others = [key for key in node if not key.startswith(("celery/results/", "celery/routes/bindings/"))]
     assert others == []
     assert (tmp_path / "a.log").read_text().count("replidict quota set") == 1
+    assert "replidict ignores" not in (tmp_path / "a.log").read_text()
+
+
+@pytest.mark.parametrize("max_feature_level", [EARLIER_LEVELS[PREVIOUS]])
+def test_workers_of_two_releases_work_together(token_url, tmp_path):
+    """During a deploy, they share a queue, send each other tasks, and finish each other's chords."""
+    (old := tmp_path / "old").mkdir()
+    (old / "replidict").symlink_to(sources(PREVIOUS) / "replidict")
+    with shop_at(tmp_path, token_url, task_acks_late=True, worker_prefetch_multiplier=1) as shop:
+        note, total = shop.note, shop.total
+        for name, path in (("old", [old]), ("new", [])):
+            shop.worker(name, "-c1", f"-Qcelery,{name}", "--without-mingle", path=path)
+        assert shop.app.send_task("package", queue="old").get(TIMEOUT) == str(old / "replidict")
+
+        shared = chord([note.si(number, "gate") for number in range(10)], total.s()).delay()
+        wait_until(lambda: len(shop.runs) == 2, "each worker has a part")
+        shop.open("gate")
+        assert shared.get(TIMEOUT) == 45
+        assert shop.runs == dict.fromkeys("0123456789", 1)
+
+        for first, last in (("old", "new"), ("new", "old")):
+            parts = [total.si(1).set(queue=first), note.si(2, f"gate-{last}").set(queue=last)]
+            result = chord(parts, total.s().set(queue=first)).delay()
+            assert result.parent[0].get(TIMEOUT) == 1
+            shop.open(f"gate-{last}")
+            assert result.get(TIMEOUT) == 3
 
 
 def test_one_machine_needs_no_server(tmp_path):

@@ -1,0 +1,52 @@
+"""`EtaLimit`: decides whether a worker with a token holds a task until its ETA, or leaves it in the queue.
+
+Celery's workers hold all such tasks. But the workers of a token may hold only 10,000 jobs together, and would then take
+no other task.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime
+from typing import Any
+
+from replidict import ReplidictError
+from replidict.contrib.celery.site import Dict
+
+HELD_MAX, HELD_BY_ALL_MAX = 100, 5000
+"""Tasks wait in the queue once one worker, or all workers together, hold this many messages."""
+
+COUNT_EVERY, COUNT_WITHIN = 0.1, 1.0
+"""For how many seconds a count of all held messages is used, and how long a worker waits for it."""
+
+
+class EtaLimit:
+    """The limit for one consumer."""
+
+    def __init__(self, d: Dict) -> None:
+        self._d = d
+        self._held_by_all = 0
+        self._count_at = 0.0
+
+    def delay_of(self, payload: dict[str, Any], held: int) -> float:
+        """Return how long a message must wait in the queue, or 0 if a consumer with `held` others may keep it."""
+        delay = _seconds_until_eta(payload)
+        return delay if delay > 0 and (held >= HELD_MAX or self._count() >= HELD_BY_ALL_MAX) else 0.0
+
+    def _count(self) -> int:
+        if time.monotonic() >= self._count_at:
+            try:
+                self._held_by_all = sum(each.running for each in self._d.queues(timeout=COUNT_WITHIN).values())
+            except ReplidictError:  # the queue is the safe place, and the consumer will notice a lasting error
+                self._held_by_all = HELD_BY_ALL_MAX
+            self._count_at = time.monotonic() + COUNT_EVERY
+        return self._held_by_all
+
+
+def _seconds_until_eta(payload: dict[str, Any]) -> float:
+    """Return the time until a task is due, or 0 if it has no ETA. For Celery, a time without a zone is in UTC."""
+    try:
+        eta = datetime.fromisoformat(payload["headers"]["eta"])
+    except (KeyError, TypeError, ValueError):
+        return 0.0
+    return (eta.replace(tzinfo=eta.tzinfo or UTC) - datetime.now(UTC)).total_seconds()

@@ -1,0 +1,117 @@
+"""Warns, once in each process, of settings that promise something that replidict doesn't do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import cache
+from typing import Any
+
+from replidict.contrib.celery.site import logger
+
+BROKER_OPTIONS = {
+    "global_keyprefix",
+    "queue_order_strategy",
+    "deadletter_queue",
+    # kombu uses the others when it connects.
+    "max_retries",
+    "interval_start",
+    "interval_step",
+    "interval_max",
+    "connect_retries_timeout",
+    "errback",
+    "callback",
+}
+"""The transport options of the broker that work."""
+
+NEEDLESS_OPTIONS = {
+    # A worker holds its messages with a lease.
+    "ack_emulation",
+    "visibility_timeout",
+    "unacked_key",
+    "unacked_index_key",
+    "unacked_mutex_key",
+    "unacked_mutex_expire",
+    "unacked_restore_limit",
+    "unacked_restore_interval",
+    "unacked_restore_throttle",
+    # A process has one connection, which checks and restores itself, and never polls.
+    "additional_connection_errors",
+    "client_name",
+    "health_check_interval",
+    "max_connections",
+    "polling_interval",
+    "reauth_check_interval",
+    "retry_on_timeout",
+    "socket_keepalive",
+    "socket_keepalive_options",
+    # The nodes elect their own leader.
+    "master_name",
+    "min_other_sentinels",
+    "sentinel_fanout_compat",
+    "sentinel_kwargs",
+    # These say how Redis stores messages.
+    "body_encoding",
+    "fanout_patterns",
+    "fanout_prefix",
+    "sep",
+    # Every message is confirmed, all ten priorities are distinct, and a chord's results are in order.
+    "confirm_publish",
+    "priority_steps",
+    "result_chord_ordered",
+}
+"""The transport options that solve a problem that replidict doesn't have."""
+
+_USE_TIMEOUT = "set timeout= in the URL"
+_USE_CREDENTIALS = "set token_file= or secret_file= in the URL, which authenticates and encrypts the connection"
+_USE_QUOTA = "limit the queue's size with `replidict quota set`"
+
+ADVICE = {
+    "socket_timeout": _USE_TIMEOUT,
+    "socket_connect_timeout": _USE_TIMEOUT,
+    "retry_policy": f"{_USE_TIMEOUT}, or use result_backend_always_retry",
+    "queue_order_strategy": "use 'round_robin', 'priority' or 'sorted' in broker_transport_options",
+    "broker_use_ssl": _USE_CREDENTIALS,
+    "broker_password": _USE_CREDENTIALS,
+    "redis_backend_use_ssl": _USE_CREDENTIALS,
+    "broker_vhost": "set prefix= in the URL",
+    "x-expires": "the queue stays until you delete it",
+    "x-message-ttl": "send the tasks with expires=",
+    "x-max-length": _USE_QUOTA,
+    "x-max-length-bytes": _USE_QUOTA,
+    "x-max-priority": "every queue has the priorities 0 to 9, and 0 goes first, as with Redis",
+}
+
+
+def check_broker(connection: Any) -> None:
+    """Warn of the unused settings of one of kombu's connections."""
+    options = connection.transport_options
+    unused = options.keys() - BROKER_OPTIONS - NEEDLESS_OPTIONS
+    if options.get("queue_order_strategy") not in (None, "round_robin", "priority", "sorted"):
+        unused.add("queue_order_strategy")
+    warn_of_unused("the broker's transport option", unused)
+    settings = {
+        "broker_use_ssl": connection.ssl,
+        "broker_password": connection.password,
+        "broker_vhost": connection.virtual_host not in (None, "", "/"),
+    }
+    warn_of_unused("the setting", (name for name, value in settings.items() if value))
+
+
+def check_backend(conf: Mapping[str, Any]) -> None:
+    """Warn of an app's unused settings for its results."""
+    options = conf.get("result_backend_transport_options") or {}
+    warn_of_unused("the result backend's transport option", options.keys() - {"global_keyprefix"} - NEEDLESS_OPTIONS)
+    if conf.get("redis_backend_use_ssl"):
+        _warn("the setting", "redis_backend_use_ssl")
+
+
+def warn_of_unused(kind: str, names: Iterable[str]) -> None:
+    """Warn of settings by their names. Their values may be credentials."""
+    for name in sorted(names):
+        _warn(kind, name)
+
+
+@cache
+def _warn(kind: str, name: str) -> None:
+    advice = ADVICE.get(name, "remove it. replidict's own settings belong in the URL")
+    logger.warning("replidict ignores %s %r: %s", kind, name, advice)

@@ -1,0 +1,3 @@
+from typing import Any
+
+def to_rabbitmq_queue_arguments(arguments: dict[str, Any], **options: Any) -> dict[str, Any]: ...

@@ -1,0 +1,40 @@
+"""Each setting works, doesn't apply, or gives one warning."""
+
+import re
+
+import pytest
+from kombu import Queue
+from kombu.transport import redis
+
+from replidict.contrib.celery import unused_settings
+from tests.contrib.celery.shop import app_for
+
+
+@pytest.mark.parametrize(
+    ("settings", "names"),
+    [
+        ({}, []),
+        ({"result_backend": "rpc://", "broker_transport_options": {"visibility_timeout": 60}}, []),
+        ({"broker_transport_options": {"socket_timeout": 1, "ttl": 5}}, ["socket_timeout", "ttl"]),
+        ({"broker_transport_options": {"queue_order_strategy": "random"}}, ["queue_order_strategy"]),
+        ({"result_backend_transport_options": {"retry_policy": {}, "global_keyprefix": "a"}}, ["retry_policy"]),
+        ({"broker_use_ssl": True, "redis_backend_use_ssl": True}, ["broker_use_ssl", "redis_backend_use_ssl"]),
+        ({"task_queue_max_priority": 10}, ["x-max-priority"]),
+        ({"task_queues": [Queue("celery", expires=60, max_length=5)]}, ["x-expires", "x-max-length"]),
+    ],
+)
+def test_an_ignored_setting_gives_one_warning(url, caplog, settings, names):
+    """Celery's own queues for replies give none."""
+    unused_settings._warn.cache_clear()
+    for _ in range(2):
+        app = app_for(url, **settings)
+        with app.connection() as connection:
+            app.send_task("total", connection=connection)
+            app.control.ping(timeout=0.001, connection=connection)
+    assert sorted(re.findall(r"replidict ignores .*? '(.+?)':", caplog.text)) == names
+
+
+def test_every_option_of_redis_has_been_considered():
+    """A new one would get only the general warning."""
+    known = {*unused_settings.BROKER_OPTIONS, *unused_settings.NEEDLESS_OPTIONS, *unused_settings.ADVICE}
+    assert set(redis.SentinelChannel.from_transport_options) <= known
