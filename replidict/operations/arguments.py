@@ -436,7 +436,7 @@ def text_of(value: object, name: str, least: int) -> str:
     if (
         not isinstance(value, str)
         or not least <= len(value) <= NAME_MAX
-        or any("\ud800" <= c <= "\udfff" for c in value)
+        or (not value.isascii() and any("\ud800" <= c <= "\udfff" for c in value))
     ):
         raise ValueError(f"{name}={brief(value)}: must be a str of {least} to {NAME_MAX} characters")
     return str.__str__(value)  # a plain str, because an instance of a subclass can't be encoded
