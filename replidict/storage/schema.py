@@ -241,7 +241,11 @@ def checked(rows: sqlite3.Cursor | Generator[Any], crc_of: Callable[..., int], w
     with closing(rows):  # an error's traceback would keep the cursor alive, and the file open
         for row in rows:
             content = row[:-1]
-            if row[-1] != crc_of(*content):
+            try:
+                crc = crc_of(*content)
+            except (TypeError, AttributeError, struct.error) as error:
+                raise Damage(f"a column of {what.format(content[0])} has the wrong type") from error
+            if row[-1] != crc:
                 raise Damage(f"the checksum of {what.format(content[0])} is wrong")
             yield content
 

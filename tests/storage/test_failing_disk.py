@@ -5,6 +5,7 @@ import gc
 import os
 import re
 import shlex
+import sqlite3
 import subprocess
 import sys
 from contextlib import closing
@@ -18,7 +19,7 @@ from replidict.command.main import main
 from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
 from replidict.protocol.failures import pack, unpack
-from replidict.storage import high_water_mark, scrubber, write_ahead_log
+from replidict.storage import high_water_mark, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
@@ -255,6 +256,13 @@ def test_a_damaged_entry_that_is_not_needed_costs_nothing(stopped, caplog):
     assert content_of(stopped) == ORDERS
     wait_until(lambda: "that was deleted" in caplog.text, "the node warns")
     assert run("inspect", stopped).exit_code == 0
+
+
+@pytest.mark.parametrize("row", ["1, NULL, x'', 0, 0", "1, 1, NULL, 0, 0"])
+def test_a_zeroed_row_is_damage(row):
+    """SQLite reads its columns as NULL, from which no checksum can be computed."""
+    with closing(sqlite3.connect(":memory:")) as db, pytest.raises(schema.Damage, match="log entry 1"):
+        list(schema.checked(db.execute(f"SELECT {row}"), schema.log_crc, "log entry {}"))
 
 
 def test_inspect_needs_no_working_pandas(stopped, tmp_path):
