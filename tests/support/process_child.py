@@ -78,8 +78,8 @@ def _watch_files() -> None:
     connect, open_file, fsync, rename = sqlite3.connect, os.open, os.fsync, os.rename
     names: dict[int, str] = {}  # of open files, because only Linux has /proc/self/fd
 
-    def cutting_connect(*args: Any, **kwargs: Any) -> Any:
-        return connect(*args, **{"factory": CuttingConnection, **kwargs})
+    def cutting_connect(*args: Any, factory: type = sqlite3.Connection, **kwargs: Any) -> Any:
+        return connect(*args, factory=type("Connection", (CuttingConnection, factory), {}), **kwargs)
 
     def naming_open(path: Any, *args: Any, **kwargs: Any) -> int:
         descriptor = open_file(path, *args, **kwargs)
