@@ -42,6 +42,7 @@ import os
 import sqlite3
 import struct
 import sys
+import zlib
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
@@ -133,8 +134,13 @@ class _Chain:
         """Whether the checksum of the next frame is right. It covers everything but the salts."""
         if len(frame) != self.frame_bytes:
             return False
-        before, self._stored = self._stored, struct.unpack_from(">2I", frame, 16)
+        before = self._stored
+        self.skip(frame)
         return _checksum(frame[:8] + frame[24:], before, self._swap) == self._stored
+
+    def skip(self, frame: bytes) -> None:
+        """Continue after this frame."""
+        self._stored = struct.unpack_from(">2I", frame, 16)
 
 
 def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
@@ -255,6 +261,7 @@ class WriteAheadLog:
         self._file = file
         self._page_bytes = page_bytes
         self._copied_index = _last_index(db)
+        self._verified: dict[int, int] = {}  # a CRC of each piece that `verify` has accepted, by its first frame
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
         with ExitStack() as opened:
@@ -335,10 +342,15 @@ class WriteAheadLog:
         for first in range(0, frames, _VERIFY_FRAMES):
             count = min(_VERIFY_FRAMES, frames - first)
             data = read(self._log.fileno(), count * size, HEADER_BYTES + first * size)
-            for number in range(count):
-                frame = data[number * size : (number + 1) * size]
-                if frame[8:16] != salts or not chain.verify(frame):
-                    raise schema.Damage(f"{name} is damaged in frame {first + number + 1}")
+            crc = zlib.crc32(data, zlib.crc32(salts + count.to_bytes()))
+            if crc == self._verified.get(first):  # this is far cheaper than SQLite's checksum in Python
+                chain.skip(data[-size:])
+            else:
+                for number in range(count):
+                    frame = data[number * size : (number + 1) * size]
+                    if frame[8:16] != salts or not chain.verify(frame):
+                        raise schema.Damage(f"{name} is damaged in frame {first + number + 1}")
+                self._verified[first] = crc
             yield len(data)
             if self._committed()[1] != salts:  # the log has started over
                 return

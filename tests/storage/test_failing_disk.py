@@ -301,6 +301,7 @@ def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
         assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
         node.put("k", 2)
         node.put("k", 3)
+        scrub.whole_pass()
         flip(tmp_path / "n" / WAL, 100, 0)  # in a page that SQLite no longer reads
         with pytest.raises(DamagedStorageError, match="damaged in frame 1"):
             scrub.whole_pass()
