@@ -24,6 +24,7 @@ from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
 from replidict.operations.arguments import warn_caller
 from replidict.operations.revert import Reverted, Reverting
+from replidict.remote.local_link import LocalLink
 from replidict.remote.network_link import NetworkLink
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress
@@ -178,12 +179,23 @@ def is_foreign(core: DictCore[Any, Any], past: Past, revision: int) -> bool:
     `revision` is the dict's. A restore raises that to a number that is made from the time. If the other cluster was
     still written after that time, this one is only a copy of it.
     """
-    link, owner = getattr(core.copy, "link", None), past._state.source.owner
-    identity = link.search.origin if isinstance(link, NetworkLink) else core.copy.origin
+    owner, identity = past._state.source.owner, _identity_of(core)
     if owner.may_be(Owner(identity, core.copy.status().cluster_id)):
         return False
     is_later = past.revision < revision and past._state.source.written <= revision / NUMBERS_PER_SECOND + 2
     return not (is_later and owner.may_be(Owner(identity)))
+
+
+def _identity_of(core: DictCore[Any, Any]) -> str:
+    """Return the `Owner.identity` of a dict. An attached process without a full copy finds it in the node's files."""
+    link = getattr(core.copy, "link", None)
+    if isinstance(link, NetworkLink):
+        return link.search.origin
+    if isinstance(link, LocalLink) and not core.copy.origin:
+        path = core.runner.path
+        stored = reading(path, lambda source: source.owner.identity)
+        return stored or Archive(path).at()._state.source.owner.identity  # a young dict has it only in its log
+    return core.copy.origin
 
 
 def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) -> Reverted:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -257,7 +258,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def _url_settings(text: str) -> dict[str, Any]:
     """Return the settings in an adapter's URL, or none for any other text."""
-    if "replidict:/" not in text.lower():  # `replidict:9001` is an address, and needs no slow imports
+    if not re.match(r"\s*(async\+)?replidict:(?!\d+\s*(,|$))", text, re.IGNORECASE):  # `replidict:9001` is an address
         return {}
     from replidict.contrib.settings import settings_of, with_files
 
@@ -282,6 +283,10 @@ def nodes_of(option: str) -> list[str] | LocalNode:
 
         return LocalNode(url.get("path", option), url.get("options", Options()))
     listed = url.get("connect", option)
+    if "://" in listed:  # it may contain a password, so it is not repeated
+        raise click.UsageError(
+            "--node: a URL must begin with replidict://. Or give the host and port of the node itself, not of HTTP"
+        )
     return [member_of(each.strip()) for each in listed.split(",") if each.strip()] or [member_of(listed)]
 
 

@@ -195,12 +195,13 @@ def revert(
         counts = core.run(plan.compare, timeout)
         status = d.status()
         keys = "all keys" if prefix is None else f"the keys under {prefix!r}"
-        target = f"{keys} of the cluster {status.cluster_id}, through {status.address or archive}"
+        target_node = status.address or core.runner.path
+        target = f"{keys} of the cluster {status.cluster_id}, through {target_node}"
         _print_choice(past._state.source.name, when, past._state.describe(), target)
         only_adds = _source_of_node() is ParameterSource.COMMANDLINE and not (counts.changed or counts.deleted)
         if not (other_cluster or only_adds) and is_foreign(core, past, plan.revision):
             raise Failure(
-                f"{past._state.source.name} belongs to another cluster than the node {status.address}, so nothing was "
+                f"{past._state.source.name} belongs to another cluster than the node {target_node}, so nothing was "
                 f"written. It would add {counted(counts.added, 'key')} there, change {counts.changed:,} and delete "
                 f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
             )

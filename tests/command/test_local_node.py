@@ -115,3 +115,27 @@ def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
     monkeypatch.setattr("replidict.command.local_node.user_id", lambda: -1)
     done = run(str(stopped), "keys")
     assert done.exit_code == 7 and "sudo -u" in done.stderr
+
+
+def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
+    """All dicts without an address have the same cluster id. The messages name the target, not the source."""
+    with ReplicatedDict(tmp_path / "shop", share=True) as shop:
+        shop["order"] = "paid"
+        done = run(str(stopped), "revert", stopped, "--at", "1", "--node", tmp_path / "shop")
+        assert shop.get("order", linearizable=True) == "paid"
+    assert done.exit_code == 1 and f"another cluster than the node {tmp_path / 'shop'}," in done.stderr
+    assert f"through {tmp_path / 'shop'}\n" in done.stderr
+
+
+@pytest.mark.parametrize("url", ["replidict:d", "replidict:./d?prefix=shop/"])
+def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
+    """The adapters accept these, too."""
+    monkeypatch.chdir(stopped.parent)
+    assert out(url, "get", "k").strip() == "v"
+
+
+@pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])
+def test_an_error_does_not_repeat_the_credentials_in_a_url(form):
+    """It may end up in a log."""
+    done = run(form.format("hunter2hunter2"), "keys")
+    assert done.exit_code and "hunter2" not in done.stderr
