@@ -265,6 +265,8 @@ def parse_option(name: str, text: str) -> object:
         return None
     if "_bytes" in name:
         return parse_size(text)
+    if name == "archive_retain" and re.fullmatch(r"[\d.]+ ?m", text.strip()):  # a wrong guess would delete history
+        raise ValueError(f"{text!r} could mean minutes or months: write a duration such as 6min or 180d")
     if "float" in kinds:
         return parse_duration(text)
     if "bool" in kinds:

@@ -39,6 +39,13 @@ from replidict.storage.directory import FILE_NAME
 logger = logging.getLogger(__name__)
 
 
+def _retention_of(given: str | float) -> object:
+    try:
+        return parse_option("archive_retain", str(given))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @click.command()
 @click.option("--id", "name", help="Name in log messages.  [default: host name]")
 @click.option("--addr", required=True, metavar="HOST:PORT", help="Address that other nodes connect to.")
@@ -88,8 +95,8 @@ logger = logging.getLogger(__name__)
     help="Time between uploads.",
 )  # fmt: skip
 @click.option(
-    "--archive-retain", type=duration_of, default=Options.archive_retain, metavar="TIME",
-    help="History to keep, as 30d.  [default: 7d]",
+    "--archive-retain", type=_retention_of, default=Options.archive_retain, metavar="TIME",
+    help="History to keep.  [default: 7d]",
 )  # fmt: skip
 @click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
 @protected

@@ -52,11 +52,11 @@ def set_quota(
         raise click.UsageError(f"PREFIX is not a pattern: give {brief(prefix.rstrip('*'))}")
     if evict and not prefix:
         raise click.UsageError("PREFIX is empty, so any key could be evicted: it may be a variable that is not set")
-    if evict and max_bytes <= quotas.NO_KEY_FITS:
+    may_lack_unit = evict and max_bytes < LACKS_UNIT_BELOW and "".join(words).strip()[-1].isdigit()
+    if may_lack_unit and max_bytes <= quotas.NO_KEY_FITS:
         raise click.UsageError("not even one key fits into SIZE, so all would be evicted: add a unit, as in 50MiB")
-    may_lack_unit = max_bytes < LACKS_UNIT_BELOW and "".join(words).strip()[-1].isdigit()
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
-        if evict and may_lack_unit and sum(each.used_bytes for each in d.usage(prefix)) > 10 * max_bytes:
+        if may_lack_unit and sum(each.used_bytes for each in d.usage(prefix)) > 10 * max_bytes:
             raise click.UsageError(
                 f"SIZE has no unit, and would evict nearly all keys under {brief(prefix)}: write {max_bytes}MiB, or "
                 f"{max_bytes}B if you do mean bytes"

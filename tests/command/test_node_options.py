@@ -55,6 +55,12 @@ def test_a_duration_is_never_guessed(serve, text):
     assert f"{text!r} is not a duration" in serve(f"--archive-retain={text}")
 
 
+@pytest.mark.parametrize("flag", ["--archive-retain", "--option=archive_retain"])
+def test_a_retention_of_6m_is_ambiguous(serve, flag):
+    """Backup tools read it as six months."""
+    assert "6min" in str(serve(f"{flag}=6m"))
+
+
 @pytest.mark.parametrize(
     ("given", "error"),
     [

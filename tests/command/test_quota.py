@@ -52,7 +52,7 @@ def test_mistakes_are_refused(node):
         done = run(node, "quota", "set", prefix, size, "--evict")
         assert done.exit_code == 2 and advice in done.stderr
     assert node.quotas() == ()
-    out(node, "quota", "set", "c/", "512B", "--evict")
+    out(node, "quota", "set", "c/", "200B", "--evict")
     assert not node
 
 
