@@ -38,6 +38,17 @@ class TrustOnFirstUse(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # p
             logger.warning("the SFTP server %s was unknown, so its key was added to ~/.ssh/known_hosts", hostname)
 
 
+def load_known_hosts(client: paramiko.SSHClient) -> None:
+    """Give a client the keys in `~/.ssh/known_hosts`. Raises `OSError` if paramiko can't read one of its lines."""
+    try:
+        client.load_system_host_keys()
+    except paramiko.hostkeys.InvalidHostKey as error:
+        raise OSError(
+            "the SFTP server can't be verified, because a line in ~/.ssh/known_hosts is damaged or not supported. Move "
+            f"it to ~/.ssh/known_hosts2, which only ssh reads: {error.line}"
+        ) from error
+
+
 def _add_to_known_hosts(line: str) -> None:
     """Append a line. paramiko would rewrite the file, without its comments and the keys that it doesn't understand."""
     folder = Path.home() / ".ssh"

@@ -7,7 +7,7 @@ import weakref
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
-from replidict.archive.host_keys import TrustOnFirstUse, changed_key
+from replidict.archive.host_keys import TrustOnFirstUse, changed_key, load_known_hosts
 from replidict.options import parse_duration
 
 TIMEOUT = 60.0
@@ -25,7 +25,7 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
         try:
-            self.client.load_system_host_keys()
+            load_known_hosts(self.client)
             policy = getattr(self, "host_key_policy", None)  # older releases of fsspec lack it
             is_default = policy is None or isinstance(policy, paramiko.AutoAddPolicy)
             self.client.set_missing_host_key_policy(TrustOnFirstUse() if is_default else policy)
