@@ -67,7 +67,6 @@ class Checked:
         self._db.execute("PRAGMA journal_mode = OFF")
         self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job, wall)")
         self.count = 0
-        """Whether any entry has the details of a job."""
 
     def close(self) -> None:
         """Remove the temporary file."""

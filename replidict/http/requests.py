@@ -157,7 +157,8 @@ def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> fl
         value = math.nan
     if not 0 <= value <= most:
         raise Problem(
-            "bad-argument", f"{name}={text[:40]!r}: must be a number of seconds from 0 to {most:g}, or like 1m30s"
+            "bad-argument",
+            f"{name}={text[:40]!r}: must be a number of seconds from 0 to {most:g}, or a duration such as 1m30s",
         )
     return value
 
