@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import tempfile
 import weakref
 from typing import IO, cast
@@ -48,6 +49,8 @@ class ValueFile:
 
     def read(self, offset: int, size: int) -> bytes:
         """Return a value. Any thread may call this."""
+        if sys.platform == "win32":
+            raise NotImplementedError  # no value is moved to the file there
         assert self._file is not None
         return os.pread(self._file.fileno(), size, offset)
 

@@ -41,6 +41,7 @@ from replidict.runtime.threads import clock
 
 if sys.platform == "win32":
     ProcessGroup = Any
+    WatchdogEnded = Exception
 else:
     from replidict.command.process_group import ProcessGroup, WatchdogEnded
 

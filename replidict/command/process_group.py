@@ -31,7 +31,9 @@ from pathlib import Path
 import click
 
 from replidict.command import watchdog
-from replidict.command.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
+
+if sys.platform != "win32":
+    from replidict.command.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
 
 assert sys.platform != "win32"
 

@@ -19,7 +19,9 @@ Callback = Callable[[int, int], object]
 
 def make_poller() -> Poller:
     """Return a poller for a node. Only Linux has `epoll`, and gevent removes it."""
-    return _CrowdPoller() if sys.platform == "linux" and hasattr(select, "epoll") else createPoller("auto")
+    if sys.platform == "linux" and hasattr(select, "epoll"):
+        return _CrowdPoller()
+    return createPoller("auto")
 
 
 if sys.platform == "linux":

@@ -40,9 +40,6 @@ from replidict.server.node_runner import NodeRunner
 from replidict.server.opening import opener
 from replidict.storage.directory import Directory, member_of
 
-if sys.platform != "win32":
-    import resource
-
 GRACE = 3.0
 """How long a node process waits for another connection after the last program has died, in seconds."""
 
@@ -79,6 +76,8 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     needed."""
     if sys.platform == "win32":
         raise NotImplementedError
+    import resource
+
     path = Path(sys.argv[-1])
     os.chdir("/")  # so that the program's working directory can be removed or unmounted
     os.umask(0o077)

@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from queue import Empty
+from typing import TYPE_CHECKING
 
 from replidict.errors import ReplidictError
 from replidict.machine.codec import Codec
@@ -22,7 +23,7 @@ from replidict.server.node_process import ANSWER_MARK, open_shared
 from replidict.storage.directory import Directory
 from replidict.transport.framing import frame
 
-if sys.platform != "win32":
+if TYPE_CHECKING or sys.platform != "win32":
     import fcntl
 
 PAUSE = 0.02
