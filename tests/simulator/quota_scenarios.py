@@ -100,7 +100,7 @@ def the_level_rises_while_keys_are_evicted(cluster: Cluster) -> None:
         last.start()
         until(cluster, lambda: last.node.machine.level == THIS.level, "the level has risen")
         for number in range(10):  # so that its state table has the new level
-            put(a_leader(cluster), number, "x", "other")
+            put(a_leader(cluster), number, "filler", "other")
             cluster.loop.run_until(cluster.loop.now + 0.1)
         last.crash()
         last.start()
