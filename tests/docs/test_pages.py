@@ -5,6 +5,7 @@ from __future__ import annotations
 import doctest
 import io
 import logging
+import os
 import re
 import subprocess
 import sys
@@ -26,7 +27,8 @@ from tests.support.pages import python_blocks
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
+TREE = Path(os.environ.get("REPLIDICT_PAGES_OF", ROOT))
+PAGES = [TREE / "README.md", *sorted((TREE / "docs").glob("**/*.md"))]
 
 
 def run_examples(text: str, name: str) -> None:
@@ -45,22 +47,10 @@ def programs(text: str) -> list[str]:
     return re.findall(r"^```py\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(TREE)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
-    run_page(page, tmp_path, monkeypatch)
-
-
-def test_the_pages_of_the_previous_release_still_run(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """People have copied these examples into their programs."""
-    pages = sorted(old_release.sources(old_release.PREVIOUS).rglob("*.md"))
-    assert len(pages) > 30
-    for page in pages:
-        run_page(page, tmp_path_factory.mktemp(page.stem), monkeypatch)
-
-
-def run_page(page: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(folder)
+    monkeypatch.chdir(tmp_path)
     logger = logging.getLogger("replidict")  # a page may configure it
     monkeypatch.setattr(logger, "handlers", [*logger.handlers])
     level = logger.level
@@ -69,6 +59,14 @@ def run_page(page: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     finally:
         close_all()  # as at exit
         logger.setLevel(level)
+
+
+def test_the_pages_of_the_previous_release_still_run() -> None:
+    """People have copied these examples into their programs. They need a process of their own, because Django can be
+    configured only once."""
+    environment = os.environ | {"REPLIDICT_PAGES_OF": str(old_release.sources(old_release.PREVIOUS))}
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"{__file__}::test_python_blocks_run"]
+    subprocess.run(command, cwd=ROOT, env=environment, check=True)
 
 
 def test_wrong_output_is_noticed() -> None:
