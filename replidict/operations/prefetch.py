@@ -34,6 +34,7 @@ from typing import Any
 
 from replidict.copy.calls import NOTHING, not_current
 from replidict.copy.dict_copy import DictCopy
+from replidict.copy.effects import GivenJob
 from replidict.copy.jobs import DONE, FAILED, RUNNING, Ending, JobRequest, JobSpec
 from replidict.copy.leases import HeldLease, do_nothing, milliseconds
 from replidict.copy.locks import ASKED, HELD, REFUSED, WAITING
@@ -75,13 +76,10 @@ class _Subscription:
     last: JobRequest | None = None
     """The request that may wait, until it has a job."""
     priority: int = 0
+    unread: GivenJob | None = None
+    """The last job, until its priority is needed."""
     place: int = 0
     needs_probe: bool = False
-
-    @property
-    def rank(self) -> tuple[int, int]:
-        """Lower ranks are served first (rule 6)."""
-        return self.priority, self.place
 
 
 @dataclass(eq=False, slots=True)
@@ -320,33 +318,44 @@ class Prefetcher:
                 self._forget(request)
 
     def _on_grant(self, queue: _Subscription, request: JobRequest) -> None:
-        if len(self._queues) > 1:
-            assert request.job is not None
-            with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
-                queue.priority = self._priority_of(self._codec.decode(request.job.key, request.job.item.value))
-            if queue.rank > self._best_rank():
-                queue.batch = 1
-                self._pass_over(request)
-                self._send_soon()
-                return
-        self._ready.append(request)
+        queue.unread = request.job
+        if self._has_rival(queue) and self._rank(queue) > self._best_rank():
+            queue.batch = 1
+            self._pass_over(request)
+            self._send_soon()
+        else:
+            self._ready.append(request)
 
     def _pass_over(self, request: JobRequest) -> None:
         """Give back a job that the caller has not got."""
         self._ended.append(request)
-        self._queues[request.name].was_empty = False
+        queue = self._queues[request.name]
+        if queue.last is None:  # a waiting request would never learn that another worker has got the job
+            queue.was_empty = False
+
+    def _has_rival(self, queue: _Subscription) -> bool:
+        """Whether another queue seems to have a backlog."""
+        return any(other is not queue and not other.was_empty for other in self._queues.values())
+
+    def _rank(self, queue: _Subscription) -> tuple[int, int]:
+        """Return the rank of a queue. Lower ranks are served first (rule 6)."""
+        if (job := queue.unread) is not None:
+            queue.unread = None
+            with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
+                queue.priority = self._priority_of(self._codec.decode(job.key, job.item.value))
+        return queue.priority, queue.place
 
     def _best_rank(self) -> tuple[float, int]:
         """Return the best rank among the queues that seem to have a backlog."""
-        return min([queue.rank for queue in self._queues.values() if not queue.was_empty], default=(inf, 0))
+        return min([self._rank(queue) for queue in self._queues.values() if not queue.was_empty], default=(inf, 0))
 
     def _plan_probes(self) -> None:
-        """This is called only when the caller gets a job, so that probes can't crowd out the work."""
+        """Choose the queues to probe. Only `take` calls this, so that probes can't crowd out the work."""
         if (now := time.monotonic()) >= self._probe_at:
             self._probe_at = now + PROBE_EVERY
             best = self._best_rank()
             for queue in self._queues.values():
-                queue.needs_probe = (0, queue.place) <= best < queue.rank
+                queue.needs_probe = (0, queue.place) <= best < self._rank(queue)
 
     def _on_refusal(self, error: ReplidictError) -> None:
         if not isinstance(error, TooManyRequests):
@@ -361,10 +370,10 @@ class Prefetcher:
         if self._error is not None or time.monotonic() < self._paused_until:
             return []
         queues = [queue for queue in self._queues.values() if queue.last is None]
-        if not queues or len(self._queues) == 1:
+        if not queues or (len(queues) == 1 and not self._has_rival(queues[0])):
             return queues
         best = self._best_rank()
-        return [queue for queue in queues if queue.needs_probe or queue.rank <= best]
+        return [queue for queue in queues if queue.needs_probe or self._rank(queue) <= best]
 
     def _free(self) -> int:
         return self._room(len(self._taken)) - len(self._ready) - len(self._asked)
@@ -418,7 +427,9 @@ class Prefetcher:
             forget()
 
     def _ask(self) -> None:
-        queues = sorted(self._unasked(), key=lambda queue: (not queue.needs_probe, queue.rank))
+        queues = self._unasked()
+        if len(queues) > 1:
+            queues.sort(key=lambda queue: (not queue.needs_probe, self._rank(queue)))
         shares = Counter(islice(cycle(queues), max(min(self._free(), BATCH_MAX), 0)))
         for queue, share in shares.items():
             for left in reversed(range(min(share, queue.batch))):

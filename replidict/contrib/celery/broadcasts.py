@@ -67,7 +67,8 @@ class BroadcastListener:
                 )
                 continue
             if event is None:
-                self._drop_overdue()
+                if self._unfinished:
+                    self._drop_overdue()
                 return None
             message: str | None = event.value
             match event.value:

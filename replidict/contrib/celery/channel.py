@@ -5,13 +5,12 @@ A message is a job whose value is the message as JSON. The consumer holds the jo
 
 from __future__ import annotations
 
-import json as plain_json
 import os
 import re
-import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from json import JSONDecoder
 from queue import Empty
 from types import SimpleNamespace
 from typing import Any, TypeAlias
@@ -22,11 +21,11 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 from typing_extensions import override
 
-from replidict import DictFull, DiskFull
+from replidict import DictFull, DiskFull, JobCounts
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
-from replidict.contrib.celery.etas import EtaLimit
-from replidict.contrib.celery.reply_queues import is_reply_queue, renew_reply_queue
+from replidict.contrib.celery.etas import EtaLimit, seconds_until_eta
+from replidict.contrib.celery.reply_queues import forget_reply_queue, is_reply_queue, renew_reply_queue
 from replidict.contrib.celery.room import RoomCheck
 from replidict.contrib.celery.site import (
     PAGE,
@@ -47,6 +46,8 @@ Payload: TypeAlias = dict[str, Any]
 TRANSIENT = 1
 """The delivery mode of events."""
 
+_decode = JSONDecoder(object_hook=json.object_hook).decode  # kombu's `loads` builds a decoder for each message
+
 
 class ReplidictChannel(virtual.Channel):
     """A channel of `ReplidictTransport`."""
@@ -63,7 +64,7 @@ class ReplidictChannel(virtual.Channel):
         self._eta_limit: EtaLimit | None = None
         self._room_check = RoomCheck(self._site)
         self._order = connection.client.transport_options.get("queue_order_strategy")
-        self._arguments: dict[str, list[str]] = {}  # those of each queue, until it is known whether they matter
+        self._arguments: dict[str, list[str]] = {}  # by queue; the warning waits until the queue is used for jobs
         self._declared_for_replies: str | None = None
         self.reply_queues: set[str] = set()
         """The prefixes of the consumed queues of `rpc://`."""
@@ -111,23 +112,30 @@ class ReplidictChannel(virtual.Channel):
         if queue in self._arguments:
             warn_of_unused("the queue argument", self._arguments.pop(queue))
 
-    @override
-    def _size(self, queue: str) -> int:
-        def count(d: Dict) -> int:
+    def _counts(self, queue: str) -> JobCounts:
+        def count(d: Dict) -> JobCounts:
             d.barrier()
-            return d.queue(self._prefix(queue)).counts().waiting  # with Redis, workers would hold the delayed jobs
+            return d.queue(self._prefix(queue)).counts()
 
         return self._site.call(count)
+
+    @override
+    def _size(self, queue: str) -> int:
+        return self._counts(queue).waiting  # with Redis, workers would hold the delayed jobs
 
     @override
     def _purge(self, queue: str) -> int:
         def purge(d: Dict) -> int:
             d.barrier()
             prefix, removed = self._prefix(queue), 0
-            while jobs := d.queue(prefix).scan("waiting", limit=PAGE):
-                removed += d.delete_many(f"{prefix}{job.number:016}" for job in jobs)
-                if len(jobs) < PAGE:
-                    break
+            for state in ("delayed", "waiting"):
+                after = 0
+                while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
+                    unwanted = [job for job in jobs if state == "waiting" or not _is_scheduled(job.value)]
+                    removed += d.delete_many(f"{prefix}{job.number:016}" for job in unwanted)
+                    if len(jobs) < PAGE:
+                        break
+                    after = jobs[-1].number
             return removed
 
         return self._site.call(purge)
@@ -138,8 +146,10 @@ class ReplidictChannel(virtual.Channel):
             d.queue(self._prefix(queue)).destroy()
             d.delete_many(key for key, row in d.scan(self._site.folder("routes", "bindings")) if row[2] == queue)
 
-        if if_empty and self._size(queue):
-            return
+        if if_empty:
+            counts = self._counts(queue)
+            if counts.waiting or counts.delayed:
+                return
         if self._has_jobs(queue):
             self._site.call(delete)
         self._stop_listening(queue)
@@ -155,6 +165,7 @@ class ReplidictChannel(virtual.Channel):
         warn_of_unused("the binding argument", arguments or ())
         if self._declared_for_replies == queue:
             self._declared_for_replies = None  # `rpc://` binds nothing
+            self._site.call(partial(forget_reply_queue, self._site, queue))
         if self._is_broadcast(exchange):
             self._arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
             self._listen(queue)
@@ -299,7 +310,7 @@ class ReplidictChannel(virtual.Channel):
         return self._prefetcher
 
     def _priority_of(self, text: str) -> int:
-        return int(self._get_message_priority(plain_json.loads(text)))
+        return int(self._get_message_priority(_decode(text)))
 
     def _room(self, held: int) -> int:
         if "can_consume" in vars(self.qos):  # replaced by Celery for `worker_disable_prefetch`
@@ -461,10 +472,18 @@ class ReplidictChannel(virtual.Channel):
         super().close()
 
 
+def _is_scheduled(text: str) -> bool:
+    """Whether a delayed job waits for its ETA, and not only for the backoff after its worker has died."""
+    try:
+        return seconds_until_eta(_decode(text)) > 0
+    except (ValueError, TypeError):
+        return False
+
+
 def _parse(text: str) -> Payload:
     """Decode a message, and give it a new delivery tag."""
-    payload: Payload = json.loads(text)
-    payload["properties"]["delivery_tag"] = uuid.uuid4().hex
+    payload: Payload = _decode(text)
+    payload["properties"]["delivery_tag"] = os.urandom(16).hex()
     payload["properties"].setdefault("delivery_info", {})
     if (encoding := payload["properties"].get("body_encoding")) not in (None, "base64"):
         raise ValueError(f"unknown body_encoding {encoding!r}")

@@ -6,6 +6,7 @@ no other task.
 
 from __future__ import annotations
 
+import json
 import time
 from datetime import UTC, datetime
 from typing import Any
@@ -30,7 +31,7 @@ class EtaLimit:
 
     def delay_of(self, payload: dict[str, Any], held: int) -> float:
         """Return how long a message must wait in the queue, or 0 if a consumer with `held` others may keep it."""
-        delay = _seconds_until_eta(payload)
+        delay = seconds_until_eta(payload)
         return delay if delay > 0 and (held >= HELD_MAX or self._count() >= HELD_BY_ALL_MAX) else 0.0
 
     def _count(self) -> int:
@@ -43,10 +44,13 @@ class EtaLimit:
         return self._held_by_all
 
 
-def _seconds_until_eta(payload: dict[str, Any]) -> float:
+def seconds_until_eta(payload: dict[str, Any]) -> float:
     """Return the time until a task is due, or 0 if it has no ETA. For Celery, a time without a zone is in UTC."""
     try:
-        eta = datetime.fromisoformat(payload["headers"]["eta"])
+        fields = payload["headers"]
+        if "eta" not in fields and payload["content-type"] == "application/json":
+            fields = json.loads(payload["body"])  # for `task_protocol = 1`
+        eta = datetime.fromisoformat(fields["eta"])
     except (KeyError, TypeError, ValueError):
         return 0.0
     return (eta.replace(tzinfo=eta.tzinfo or UTC) - datetime.now(UTC)).total_seconds()

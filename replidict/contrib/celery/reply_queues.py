@@ -12,10 +12,11 @@ from replidict.contrib.celery.site import Dict, Site
 LIFETIME_MIN = 3600.0
 """An unused reply queue stays at least this many seconds, because its task may still be running."""
 
-REMOVED_MAX = 5
-"""How many expired queues one call removes, so that no sender is held up."""
+CHECKED_MAX, REMOVED_MAX = 100, 5
+"""How many queues one call checks, and how many it removes, so that no sender is held up."""
 
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+"""Celery uses the UUID versions 3 and 5. A program's own queues usually have version 4."""
 
 
 def is_reply_queue(name: str, auto_delete: bool) -> bool:
@@ -30,9 +31,17 @@ def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
     now = time.time()
     if deadlines.get(name, 0) >= now + lifetime:
         return
-    expired = [other for other, deadline in deadlines.items() if deadline < now and other != name]
+    sample = deadlines.scan(after=name, limit=CHECKED_MAX)  # names are hashes, so each caller starts elsewhere
+    if len(sample) < CHECKED_MAX:
+        sample += deadlines.scan(limit=CHECKED_MAX - len(sample))
+    expired = [other for other, deadline in dict(sample).items() if deadline < now and other != name]
     for other in expired[:REMOVED_MAX]:
         d.queue(site.folder("queues", other)).destroy()
         deadlines.delete(other)
     with suppress(DictFull, DiskFull):  # results must stay readable
         deadlines[name] = now + 2 * lifetime
+
+
+def forget_reply_queue(site: Site, name: str, d: Dict) -> None:
+    """Cancel the expiry of a queue that has turned out to be the program's own."""
+    d.delete(site.folder("reply-queues") + name)

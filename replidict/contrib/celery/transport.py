@@ -127,8 +127,11 @@ class ReplidictTransport(virtual.Transport):
     @override
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline = time.monotonic() + (inf if timeout is None else timeout)
+        awaiting_replies = [channel for channel in self.channels if channel.reply_queues]
+        if not awaiting_replies:
+            self._deliver_by(deadline, [])
+            return
         with ExitStack() as stack:
-            awaiting_replies = [channel for channel in self.channels if channel.reply_queues]
             for channel in awaiting_replies:
                 stack.enter_context(channel.taking_replies())
             self._deliver_by(deadline, awaiting_replies)

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any
 
+from celery.app.defaults import DEFAULTS
+
 from replidict.contrib.celery.site import logger
 
 BROKER_OPTIONS = {
@@ -64,16 +66,25 @@ NEEDLESS_OPTIONS = {
 _USE_TIMEOUT = "set timeout= in the URL"
 _USE_CREDENTIALS = "set token_file= or secret_file= in the URL, which authenticates and encrypts the connection"
 _USE_QUOTA = "limit the queue's size with `replidict quota set`"
+_USE_PREFIX = "set prefix= in the URL"
 
-ADVICE = {
+REDIS_SETTINGS = {
+    "redis_backend_use_ssl": _USE_CREDENTIALS,
+    "redis_password": _USE_CREDENTIALS,
+    "redis_db": _USE_PREFIX,
+    "redis_socket_timeout": _USE_TIMEOUT,
+    "redis_socket_connect_timeout": _USE_TIMEOUT,
+}
+"""The settings of Redis's result backend that matter, each with its advice."""
+
+ADVICE = REDIS_SETTINGS | {
     "socket_timeout": _USE_TIMEOUT,
     "socket_connect_timeout": _USE_TIMEOUT,
     "retry_policy": f"{_USE_TIMEOUT}, or use result_backend_always_retry",
     "queue_order_strategy": "use 'round_robin', 'priority' or 'sorted' in broker_transport_options",
     "broker_use_ssl": _USE_CREDENTIALS,
     "broker_password": _USE_CREDENTIALS,
-    "redis_backend_use_ssl": _USE_CREDENTIALS,
-    "broker_vhost": "set prefix= in the URL",
+    "broker_vhost": _USE_PREFIX,
     "x-expires": "the queue stays until you delete it",
     "x-message-ttl": "send the tasks with expires=",
     "x-max-length": _USE_QUOTA,
@@ -101,8 +112,7 @@ def check_backend(conf: Mapping[str, Any]) -> None:
     """Warn of an app's unused settings for its results."""
     options = conf.get("result_backend_transport_options") or {}
     warn_of_unused("the result backend's transport option", options.keys() - {"global_keyprefix"} - NEEDLESS_OPTIONS)
-    if conf.get("redis_backend_use_ssl"):
-        _warn("the setting", "redis_backend_use_ssl")
+    warn_of_unused("the setting", (name for name in REDIS_SETTINGS if conf.get(name) and conf[name] != DEFAULTS[name]))
 
 
 def warn_of_unused(kind: str, names: Iterable[str]) -> None:

@@ -5,8 +5,9 @@ import uuid
 
 import pytest
 from celery.app.task import Context
-from kombu import Queue
+from kombu import Exchange, Queue
 
+from replidict.contrib.celery import reply_queues
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 
@@ -14,6 +15,10 @@ from tests.support.clusters import wait_until
 @pytest.fixture
 def app(token_url):
     return app_for(token_url, result_backend="rpc://")
+
+
+def reply_name():
+    return str(uuid.uuid3(uuid.uuid4(), "thread"))
 
 
 def finished(app, value):
@@ -40,8 +45,25 @@ def test_abandoned_queues_expire(node, app):
     finished(app, 1)
     queue = f"celery/queues/{app.thread_oid}/"
     with app.connection() as connection:
-        Queue(str(uuid.uuid4()), auto_delete=True, expires=60)(connection).declare()
+        Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
         assert queue in node.queues()
         node[f"celery/reply-queues/{app.thread_oid}"] -= 2 * 86_400 + 60
-        Queue(str(uuid.uuid4()), auto_delete=True, expires=60)(connection).declare()
+        Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
     assert list(node.queues()) == ["celery/queues/celery/"]
+
+
+@pytest.mark.parametrize("is_bound", [False, True])
+def test_a_similar_queue_of_the_program_never_expires(node, app, is_bound):
+    """A worker may have a queue of its own with a UUID as its name. Its tasks must not be deleted."""
+    name, exchange = (reply_name(), Exchange("own")) if is_bound else (str(uuid.uuid4()), None)
+    with app.connection() as connection:
+        Queue(name, exchange, auto_delete=True, expires=60)(connection).declare()
+    assert not node.scan("celery/reply-queues/")
+
+
+def test_a_new_caller_checks_only_some_of_the_others(node, app, monkeypatch):
+    """A server that forks for each request leaves thousands of them."""
+    monkeypatch.setattr(reply_queues, "CHECKED_MAX", 2)
+    node.update({f"celery/reply-queues/{reply_name()}": 0 for _ in range(5)})
+    app.send_task("total")
+    assert [deadline for _, deadline in node.scan("celery/reply-queues/")].count(0) == 3

@@ -117,6 +117,28 @@ def test_an_urgent_message_is_found_in_an_outranked_queue(connection, monkeypatc
     assert receiver.work(6) == "!aaabb"
 
 
+def test_an_emptied_queue_outranks_no_other(node, connection):
+    """A worker gives an urgent message back for lack of room, and another worker gets it."""
+    send(connection, "urgent", 1)
+    receiver = Receiver(connection, "urgent", "bulk", prefetch_count=8)
+    first, own = receiver.next(), connection.default_channel
+    receiver.run_until(lambda: waiting_requests(node) == 2)
+    with connection.clone() as other:
+        rival = Receiver(other, "urgent")
+        rival.run_until(lambda: waiting_requests(node) == 3)
+        send(connection, "urgent", 2)
+        wait_until(
+            lambda: own.step() and waiting_requests(node) == 3, "it has that message, and waits behind its rival"
+        )
+        connection.transport.site.open().barrier()
+        receiver.consumer.qos(prefetch_count=1)
+        own._prefetcher._send_soon()
+        assert rival.next().payload == 2
+        first.ack()
+        send(connection, "bulk", 3, priority=9)
+        receiver.run_until(lambda: receiver.messages[-1].payload == 3)
+
+
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_an_acknowledgement_is_sent_at_once(node, connection, monkeypatch, is_repeated):
     """The task may be about to crash its worker. One that is repeated doesn't wait even among many quick tasks."""
@@ -165,6 +187,15 @@ def test_a_backlog_is_drained_in_batches(node, connection, monkeypatch):
     assert node.status().applied_index - before < 150
 
 
+def test_a_single_backlog_needs_no_comparison_of_priorities(node, connection):
+    """Reading the priority of every message would slow down each worker that has a second queue."""
+    send(connection, "a", *range(100))
+    with patch.object(connection.default_channel, "_priority_of", return_value=0) as priority_of:
+        receiver = Receiver(connection, "idle", "a")
+        receiver.run_until(lambda: len(receiver.messages) == 100)
+    assert priority_of.call_count < 50
+
+
 def test_closing_gives_messages_back(node, connection):
     """Acknowledgements are sent first, and no message is copied."""
     send(connection, "a", 1, 2, 3)
@@ -186,6 +217,14 @@ def test_purging_leaves_what_workers_have(node, connection):
     own = connection.default_channel
     assert own.client.llen("a") == own.queue_declare("a", passive=True).message_count == own.queue_purge("a") == 2
     assert counts(node, "a") == (0, 0, 1, 0)
+
+
+def test_purging_removes_a_task_that_keeps_crashing_workers(node, connection):
+    """Such a task spends most of its time in its backoff."""
+    send(connection, "a", 1)
+    jobs = node.queue("celery/queues/a/")
+    jobs.put(jobs.scan()[0].value, delay=3600)
+    assert connection.default_channel.queue_purge("a") == 2
 
 
 def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection):
@@ -270,6 +309,18 @@ def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, 
     wait_until(lambda: counts(node, "a").delayed == 5 - len(held), "the others are delayed")
     own = connection.default_channel
     assert own.queue_declare("a").message_count == own.queue_purge("a") == 0
+    own.queue_delete("a", if_empty=True)
+    assert counts(node, "a").delayed == 5 - len(held)
+
+
+@pytest.mark.parametrize(("protocol", "year"), [(1, 2100), (2, 9999)])
+def test_unusual_etas_wait_in_the_queue_too(node, token_url, connection, monkeypatch, protocol, year):
+    """Celery's first protocol has the ETA in the body."""
+    monkeypatch.setattr(etas, "HELD_MAX", 0)
+    app_for(token_url, task_protocol=protocol).send_task("note", eta=datetime(year, 1, 1, tzinfo=UTC))
+    send(connection, "celery", "now")
+    assert Receiver(connection, "celery").next().payload == "now"
+    wait_until(lambda: counts(node, "celery").delayed == 1, "the task is delayed")
 
 
 def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, caplog):

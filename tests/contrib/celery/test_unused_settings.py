@@ -19,6 +19,7 @@ from tests.contrib.celery.shop import app_for
         ({"broker_transport_options": {"queue_order_strategy": "random"}}, ["queue_order_strategy"]),
         ({"result_backend_transport_options": {"retry_policy": {}, "global_keyprefix": "a"}}, ["retry_policy"]),
         ({"broker_use_ssl": True, "redis_backend_use_ssl": True}, ["broker_use_ssl", "redis_backend_use_ssl"]),
+        ({"redis_socket_timeout": 1, "redis_db": 2}, ["redis_db", "redis_socket_timeout"]),
         ({"task_queue_max_priority": 10}, ["x-max-priority"]),
         ({"task_queues": [Queue("celery", expires=60, max_length=5)]}, ["x-expires", "x-max-length"]),
     ],
