@@ -6,7 +6,7 @@ import datetime as dt
 import os
 import sqlite3
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ from replidict.storage import schema, snapshot
 from replidict.storage.damage import FAILURES, is_damage
 from replidict.storage.database import check_format
 from replidict.storage.directory import DIVERGED, SUPERSEDED, check_sqlite, read_note
-from replidict.storage.log import log_rows
+from replidict.storage.log import LAST_ENTRY, log_rows
 from replidict.storage.offline import Finding, find_damage, readable
 from replidict.storage.state_table import load_state
 
@@ -295,14 +295,20 @@ class _NodeContents(Contents):
         # Read the mark before the log, and list the segments after it, so that the log has what either leaves out.
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
-        start, applied, committed = (
-            metadata["log_start"].index,
-            metadata["applied"],
-            self._committed(db, metadata, marked),
-        )
-        (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
+        start, applied = metadata["log_start"].index, metadata["applied"]
+        try:
+            committed = self._committed(db, metadata, marked)
+        except sqlite3.Error as error:
+            if not is_damage(error):
+                raise
+            self.damage = Finding(f"{self._path / FILE_NAME}: a page of its log can't be read", may_lack_writes=True)
+            committed = applied.index
+            if _is_only_member(metadata):
+                committed += len(_intact_entries(db, applied.index, LAST_ENTRY))
         if self.damage is not None and self.damage.may_lack_writes:
             end = inf  # the history may have what the log has lost
+        else:
+            (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
         segments = [each for each in self._segments(ids[-1]) if each.first <= end]
         snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
         after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
@@ -330,10 +336,9 @@ class _NodeContents(Contents):
     def _committed(self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int]) -> int:
         """Return the index of the last entry that is known to be committed."""
         last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
-        members: schema.Members = metadata["members"]
-        if members.is_only_voter(metadata["identity"]) and not members.learners:
+        if _is_only_member(metadata):
             changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
-            if db.execute(changes, (members.index, *cmd.CONFIGURATIONS)).fetchone() is None:
+            if db.execute(changes, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone() is None:
                 known = last  # the only member commits whatever it has stored
         if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", marked).fetchone():
             known = max(known, marked[0])
@@ -366,28 +371,41 @@ class _NodeContents(Contents):
             raise StorageError(f"{self._path / FILE_NAME}: can't be read: {error}") from error
 
 
+def _is_only_member(metadata: dict[str, Any]) -> bool:
+    members: schema.Members = metadata["members"]
+    return members.is_only_voter(metadata["identity"]) and not members.learners
+
+
+@contextmanager
+def _until_damage() -> Iterator[None]:
+    """Skip the rest of the block if it comes to a damaged row or page."""
+    try:
+        yield
+    except (schema.Damage, sqlite3.Error) as error:
+        if not is_damage(error):
+            raise
+
+
 def _owner_of(db: sqlite3.Connection) -> Owner:
     """Return the cluster of a node's file. Its identity is left out if that row is damaged."""
     rows: dict[str, bytes] = {}
     if schema.has_system_rows(schema.format_of(db)):
-        found = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
-        rows = {name: data for name, data, crc in found if crc == schema.named_row_crc(name, data)}
+        with _until_damage():
+            found = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
+            rows = {name: data for name, data, crc in found if crc == schema.named_row_crc(name, data)}
     return Owner(identity_in(rows), schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id)
 
 
 def _intact_entries(db: sqlite3.Connection, after: int, last: int) -> list[Entry]:
     """Return the log entries after `after`, up to `last` or to the first one that is damaged or missing."""
     entries: list[Entry] = []
-    try:
+    with _until_damage():
         rows = schema.checked(log_rows(db, schema.format_of(db), after + 1, last), schema.log_crc, "log entry {}")
         with closing(rows):
             for index, term, command, _ in rows:
                 if index != after + 1 + len(entries):
                     break
                 entries.append(Entry(index, term, command))
-    except (schema.Damage, sqlite3.Error) as error:
-        if not is_damage(error):
-            raise
     return entries
 
 
