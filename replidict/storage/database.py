@@ -23,7 +23,7 @@ from typing_extensions import override
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sync
-from replidict.storage import atomic_files, ballast, disk_space, schema
+from replidict.storage import atomic_files, ballast, disk_space, high_water_mark, schema
 from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
@@ -94,7 +94,9 @@ def path_of(uri: str) -> Path:
 
 def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnection:
     """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
-    check_outside(file, synced=durability == "fsync" and not is_unsynced(file.parent))
+    # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
+    has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
+    check_outside(file, synced=has_synced and not is_unsynced(file.parent))
     with refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
         free, reserve = disk_space.reserve_of(file.parent)
         if free - ballast.size(file.parent) < reserve:
