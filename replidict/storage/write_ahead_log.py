@@ -27,7 +27,7 @@ Rules:
 4. From feature level 7 on, the log's size is synced to the mark before the first commit in it is acknowledged. A log
    that is then missing, shorter or without a header is damaged. The record is cleared before the log shrinks or is
    closed. An older release would not clear it, so it is not written while one can open the file. Another SQLite
-   program may copy and delete the log of a killed node. The database then has entries that the node never copied.
+   program may copy the log, and delete or truncate it. The database then has entries that the node never copied.
 5. Damage that leaves no trace of a later transaction looks like a torn write. Only `HighWaterMark` can detect it.
 6. The node runs every checkpoint itself, because SQLite ignores the errors of its automatic ones. After an error, the
    log stays, so that the next start copies all of it again.
@@ -167,7 +167,7 @@ def expected_size(file: Path) -> int:
     mark, wal = read_mark(file.parent), wal_of(file)
     if mark is None:
         return 0
-    if mark.wal_bytes and not (wal.exists() and wal.stat().st_size):
+    if (wal.stat().st_size if wal.exists() else 0) < mark.wal_bytes:
         uri = f"{file.absolute().as_uri()}?immutable=1"
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
             if _last_index(db) > mark.copied_index:
@@ -300,11 +300,16 @@ class WriteAheadLog:
             self.checkpoint(db)
         return LOOK_EVERY
 
+    def _update_record(self) -> None:
+        """If the log's size is recorded, bring that record up to date. Another program may have truncated the log.
+        This hides no loss, because it also syncs the mark's last index."""
+        if self.mark is not None and self.mark.wal_bytes:
+            self.mark.note_wal(min(os.fstat(self._log.fileno()).st_size, self.mark.wal_bytes), self._copied_index)
+
     def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:
         """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy."""
         self._copied_index = max(self._copied_index, _last_index(db))
-        if self.mark is not None and self.mark.wal_bytes:
-            self.mark.note_wal(self.mark.wal_bytes, self._copied_index)
+        self._update_record()
         try:
             busy, frames, copied = db.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.Error as error:
@@ -329,6 +334,7 @@ class WriteAheadLog:
     def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
         """Check the committed frames on the disk, a few at a time, and yield their size. The node may write in
         between. Raises `schema.Damage`."""
+        self._update_record()
         frames, salts = self._committed()
         if not frames or self.mark is None:
             return
@@ -336,8 +342,6 @@ class WriteAheadLog:
         chain = _Chain(read(self._log.fileno(), HEADER_BYTES, 0))
         if not chain.has_header or chain.salts != salts:
             raise schema.Damage(f"the header of {name} is damaged")
-        if os.fstat(self._log.fileno()).st_size < self.mark.wal_bytes:
-            raise schema.Damage(f"{name} is damaged: it was cut off")
         size = chain.frame_bytes
         for first in range(0, frames, _VERIFY_FRAMES):
             count = min(_VERIFY_FRAMES, frames - first)
