@@ -26,6 +26,7 @@ from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of, runner_of
+from tests.support.processes import own_addresses
 from tests.support.storage import (
     FRAME,
     WAL,
@@ -113,6 +114,18 @@ def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
         assert problem_of(error).status == (504 if is_unknown else 500)
 
 
+def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
+    """Its error has both classes, also in another process."""
+    own, other = own_addresses(2)
+    with ReplicatedDict(tmp_path, address=own) as d:
+        wait_until(lambda: d.status().max_dict_bytes is not None, "the node has nothing else to log")
+        monkeypatch.setattr(HighWaterMark, "note", Mock(side_effect=FAILED))
+        with pytest.raises(StorageError) as in_flight:
+            d.add_peer(other, voter=False)
+    assert isinstance(in_flight.value, OutcomeUnknown)
+    assert type(unpack(*pack(in_flight.value))) is type(in_flight.value)
+
+
 # -- the write-ahead log -----------------------------------------------------------------------------------------------
 
 
@@ -150,6 +163,30 @@ def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path):
         (lost / WAL).unlink()
         (lost / "mark").write_bytes(durable)
         assert "is missing" in verdict(lost, node.everything())
+
+
+@pytest.mark.parametrize("then", ["nothing", "checkpoint", "background check"])
+def test_a_log_that_another_program_has_truncated_is_not_cut_off(tmp_path, then):
+    """That is the usual advice for a large log. The node keeps running, and starts again after a kill."""
+    with rig(tmp_path / "n", log_retain=100) as node, closing(Scrubbing(node)) as scrub:
+        raised(node, 7).put("k", 1)
+        execute(node.file, "PRAGMA wal_checkpoint(TRUNCATE)")
+        node.put("k", 2)
+        if then == "checkpoint":
+            node.store.checkpoint()
+        elif then == "background check":
+            scrub.whole_pass()
+        assert verdict(image(tmp_path / "n", tmp_path / "killed"), node.everything()) == "whole"
+
+
+def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
+    """Otherwise trying that option on a refused node would destroy the writes after the damage."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    flip(killed / WAL, (killed / WAL).read_bytes().index(b"order 10 is"), 0)
+    with pytest.raises(DamagedStorageError, match="damaged in frame"):
+        ReplicatedDict(killed, options=Options(durability="process")).close()
 
 
 def test_the_size_is_recorded_only_while_it_holds(tmp_path):
@@ -256,6 +293,41 @@ def test_a_damaged_entry_that_is_not_needed_costs_nothing(stopped, caplog):
     assert content_of(stopped) == ORDERS
     wait_until(lambda: "that was deleted" in caplog.text, "the node warns")
     assert run("inspect", stopped).exit_code == 0
+
+
+def zero_page(file, offset):
+    with file.open("r+b") as raw:
+        raw.seek(offset - offset % 4096)
+        raw.write(bytes(4096))
+
+
+def restore_as_advised(path):
+    """Follow the advice of a damaged node, and then that of `restore`. Returns the restored dict."""
+    command = advised_command(path)
+    (revision,) = re.findall(r"--at (\d+)", run(*command).output)
+    assert run(*command, "--at", revision).exit_code == 0
+    return content_of(command[-1])
+
+
+@pytest.mark.parametrize("table", ["log", "state", "kept"])
+def test_a_zeroed_page_does_not_cost_the_dict(stopped, table):
+    """SQLite can't read that table at all, but the others have everything."""
+    with closing(sqlite3.connect(stopped / FILE_NAME)) as db:
+        (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (table,)).fetchone()
+    zero_page(stopped / FILE_NAME, (page - 1) * 4096)
+    assert restore_as_advised(stopped) == ORDERS
+
+
+def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
+    """The node was killed before they reached the state table."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        for key in "abc":
+            d[key] = key * 2500  # each needs a page of its own
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    connect(killed / FILE_NAME, "fsync").close()
+    zero_page(killed / FILE_NAME, (killed / FILE_NAME).read_bytes().index(b"c" * 2500))
+    assert restore_as_advised(killed).items() >= ORDERS.items()
 
 
 @pytest.mark.parametrize("row", ["1, NULL, x'', 0, 0", "1, 1, NULL, 0, 0"])
