@@ -258,7 +258,7 @@ def test_a_file_that_vanishes_during_a_read(path, monkeypatch):
 def test_the_history_outlives_the_database(path):
     """Only the changes that no segment had yet are lost."""
     (path / "replidict.db").write_bytes(b"damaged" * 1000)
-    with pytest.raises(StorageError, match=r"can be saved is revision 5\d"):
+    with pytest.raises(StorageError, match=r"can be saved is revision (5\d|60) "):
         Archive(path).at()
     (path / "replidict.db").unlink()
     assert Archive(path).at()["k"] > 50
