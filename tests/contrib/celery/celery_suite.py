@@ -28,8 +28,11 @@ FILES = [f"t/integration/test_{name}.py" for name in ("tasks", "canvas", "inspec
 EXCEPTIONS = {
     f"test_task_redis_result_backend::test_asyncresult_{call}_cancels_subscription": "it lists Redis's own channels"
     for call in ("forget", "get")
-} | {"test_chord::test_chord_on_error": "it ends by reading the chord's sorted set from Redis"}
-"""The tests that pass only with Redis, each with the reason."""
+} | {
+    "test_chord::test_chord_on_error": "it ends by reading the chord's sorted set from Redis",
+    "test_group::test_nested_group_chord_body_chain": "in 5.6, it expects a timeout that replidict doesn't have",
+}
+"""The tests that fail only with replidict, each with the reason."""
 
 FOR_A_BUSY_MACHINE = """
 @pytest.fixture(scope="session")
@@ -86,7 +89,7 @@ def main() -> int:
     with ThreadPoolExecutor() as pool:
         redis, ours = pool.map(run, ["redis", "replidict"])
     print(f"Redis: {dict(Counter(redis.values()))}\nreplidict: {dict(Counter(ours.values()))}")
-    worse = [name for name in redis if redis[name] == "passed" != ours.get(name)]
+    worse = [name for name in redis if redis[name] != "failed" and ours.get(name) not in ("passed", redis[name])]
     for name in worse:
         print(f"{name}: {EXCEPTIONS.get(name, 'FAILED')}")
     return int("passed" not in redis.values() or not EXCEPTIONS.keys() >= set(worse))
