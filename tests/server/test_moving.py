@@ -183,7 +183,7 @@ def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
 
 def test_the_level_waits_for_members_at_their_present_addresses(machines, monkeypatch):
     """Two members have swapped, so the first address of one would send the operator to the other."""
-    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self: "holds it")
+    monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self, level: "holds it")
     a, b, c = free_addresses(3)
     machines.start_at([a, b, c])
     machines.nodes[0]["key"] = "value"
