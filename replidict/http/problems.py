@@ -86,10 +86,10 @@ def problem_of(error: errors.ReplidictError) -> Problem:
         errors.DictFull: "dict-full",
         errors.DiskFull: "disk-full",
         errors.NotCommitted: "not-committed",
+        errors.StorageError: "storage",  # even if it is also an `OutcomeUnknown`: status 500 says that, too
         errors.OutcomeUnknown: "outcome-unknown",
         errors.ReadTimeout: "read-timeout",
         errors.ClosedError: "closed",
-        errors.StorageError: "storage",
         errors.DecodingError: "undecodable",
         errors.EncodingError: "bad-argument",
         errors.HistoryLost: "history-lost",

@@ -111,7 +111,7 @@ def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
         assert pack(error)[0] == "StorageError"
         assert type(unpack(*pack(error))) is type(error)
         assert isinstance(error, OutcomeUnknown) is is_unknown
-        assert problem_of(error).status == (504 if is_unknown else 500)
+        assert problem_of(error).status == 500
 
 
 def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
