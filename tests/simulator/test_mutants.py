@@ -22,7 +22,7 @@ FOUND_BY = {
     "queries-wait-for-the-read-index": 1, "refuse-before-it-is-proposed": 8, "remember-what-was-dropped": 2,
     "resumed-copies-follow-their-leases": 1, "resumed-copies-get-new-deadlines": 2, "send-again-what-may-be-lost": 7,
     "state-and-index-in-one-transaction": 3, "votes-of-this-election-only": 1, "who-gives-up-gives-back": 1,
-    "who-is-gone-leaves-the-line": 2,
+    "who-is-gone-leaves-the-line": 2, "refuse-only-what-was-not-sent": 2,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
