@@ -56,7 +56,7 @@ nav:
       - guides/testing.md
   - Integrations:
       - guides/integrations.md
-      - Celery: celery.md
+      - Celery: guides/celery.md
       - guides/django.md
       - guides/cachelib.md
       - Rate limits: guides/rate-limits.md
@@ -85,7 +85,7 @@ nav:
       - reference/benchmarks.md
       - reference/glossary.md
   - How it works:
-      - design.md
+      - internals/design.md
       - internals/simulation.md
       - internals/chaos-tests.md
 

@@ -1,8 +1,8 @@
 """PySyncObj's own `ReplDict` as a system under test, with its fastest settings.
 
-The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/design.md). It has no
-linearizable read. By default, a write takes 100 ms; `appendEntriesUseBatch=False` and a callback that only releases a
-lock make it fast.
+The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/internals/design.md).
+It has no linearizable read. By default, a write takes 100 ms; `appendEntriesUseBatch=False` and a callback that only
+releases a lock make it fast.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""The package is built as docs/design.md says: a folder imports only from the layers below it, and there are no
-circular imports."""
+"""The package is built as docs/internals/design.md says: a folder imports only from the layers below it, and
+there are no circular imports."""
 
 from __future__ import annotations
 
