@@ -69,8 +69,8 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
             fill(disk)
             with ReplicatedDict(disk / "n", options=options) as d:
                 assert list(d) == keys
-                with pytest.raises(DiskFull):
-                    d["new"] = bytes(1_000_000)
+                with pytest.raises(DiskFull):  # up to 3 MB can fit into the space that the ballast has held
+                    d["new"] = bytes(4_000_000)
                 for _ in range(30):
                     fill_between_writes(disk, d)
                     del d[keys.pop()]
@@ -79,7 +79,7 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
         with ReplicatedDict(disk / "n", options=options) as d:
             assert list(d) == keys
             (disk / "other.log").unlink()
-            d["new"] = bytes(1_000_000)
+            d["new"] = bytes(4_000_000)
 
 
 @needs_root
