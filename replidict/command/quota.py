@@ -63,7 +63,15 @@ def set_quota(
             )
         used_to_evict = any(each.prefix == prefix and each.evict for each in d.quotas())
         d.set_quota(prefix, max_bytes, evict=evict)
-        _print_quotas([each for each in d.quotas() if each.prefix == prefix], as_json, done=True)
+        found = d.quotas()
+    _print_quotas([each for each in found if each.prefix == prefix], as_json, done=True)
+    if inner := [each for each in found if each.prefix != prefix and each.prefix.startswith(prefix)]:
+        largest = max(inner, key=lambda each: each.used_bytes)
+        click.echo(
+            f"Hint: this doesn't limit keys that have a quota of their own, such as the {size(largest.used_bytes)} "
+            f"under {brief(largest.prefix)}. `replidict quota list` shows those quotas",
+            err=True,
+        )
     if used_to_evict and not evict:
         click.echo("Hint: this quota now refuses writes. To keep evicting, set it again with --evict", err=True)
 

@@ -72,7 +72,10 @@ def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
     """Describe the quota of a row. One that also covers other keys is only named, because its size would mislead."""
     covering = [each for each in quotas if prefix.startswith(each.prefix)]
     if not covering:
-        return "-"
+        inner = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]
+        if len(inner) > 1:
+            return f"on {len(inner):,} longer prefixes"
+        return f"on {_named(inner[0])}" if inner else "-"
     quota = max(covering, key=lambda each: len(each.prefix))
     if quota.prefix != prefix or not is_whole:
         return f"under {_named(quota.prefix)}"

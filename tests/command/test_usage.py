@@ -47,6 +47,17 @@ def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
         assert rows("cache/pages/") == [["cache/pages/", "under cache/"]]
 
 
+def test_the_quota_of_a_longer_prefix_is_pointed_out(tmp_path):
+    """A cache with the prefix `pages/` has its quota further down, so setting one on `pages/` frees nothing."""
+    with cluster(tmp_path, 1) as [node]:
+        node["pages/plain/1"] = bytes(9000)
+        node.set_quota("pages/plain/", 2**20, evict=True)
+        assert "on pages/plain/" in out(node, "usage")
+        assert not run(node, "quota", "set", "pages/pickle/", "1MiB").stderr
+        assert "on 2 longer prefixes" in out(node, "usage")
+        assert "9.1 KiB under 'pages/plain/'" in run(node, "quota", "set", "pages/", "1MiB", "--evict").stderr
+
+
 def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
     """So a program that fills the dict in bulk comes before one that has only held a lock for a long time."""
     with (
