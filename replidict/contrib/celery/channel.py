@@ -96,12 +96,14 @@ class ReplidictChannel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         arguments = kwargs.get("arguments") or {}
         if not queue or not is_reply_queue(queue, kwargs.get("auto_delete", False)):
+            self._site.check_available()
             declared = super().queue_declare(queue, passive, **kwargs)
             if arguments:
                 self._arguments[declared.queue] = list(arguments)
             return declared
         self._declared_for_replies = queue
         try:
+            self._site.check_available()
             if expires_ms := arguments.get("x-expires"):
                 self._site.call(partial(renew_reply_queue, self._site, queue, expires_ms / 1000))
             return super().queue_declare(queue, passive, **kwargs)
@@ -242,6 +244,8 @@ class ReplidictChannel(virtual.Channel):
         encoding = None if isinstance(message["body"], str) else "base64"
         message["body"], properties["body_encoding"] = self.encode_body(message["body"], encoding)
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        if not (exchange and self._is_broadcast(exchange)):  # a worker's events must not wait for a probe
+            self._site.check_available()
         if not exchange:
             self._put(routing_key, message)
         elif self._is_broadcast(exchange) or self._has_listeners(exchange):

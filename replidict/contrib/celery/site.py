@@ -17,6 +17,7 @@ A process copies only `routes/`.
 from __future__ import annotations
 
 import logging
+import os
 import re
 import threading
 import time
@@ -62,6 +63,9 @@ RETRY_SHARE = 0.25
 """The part of `timeout` that each of Celery's further attempts gets, after a call has waited for all of it. By default,
 Celery makes up to five, and `delay()` must end before a web server kills its caller at 30 seconds."""
 
+PROBE_WAIT = 0.05
+"""How long a sender waits for another thread to find that an outage has ended, in seconds."""
+
 PAGE = 500
 """How many keys are read or deleted at once."""
 
@@ -97,6 +101,9 @@ class Site:
         self._was_open = False
         self._timeout: float = settings.get("timeout", 10.0)
         self._retrying = threading.local()  # `until` says how long a thread's calls count as further attempts
+        self._outage_until = 0.0
+        self._outage_cause = ""
+        self._probing_pid: int | None = None  # not a lock, which a forked child could inherit while it is held
         self._patient: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
 
     def folder(self, *names: str) -> str:
@@ -126,21 +133,45 @@ class Site:
             except ReplidictError as error:
                 now = time.monotonic()
                 if not (patient and self.may_pass(error, d) and now < began + OUTAGE_MAX):
-                    if now - began > self._timeout / 2:
-                        self._retrying.until = now + 1.5 * self._timeout
+                    self._note_failure(error, began)
                     raise self.convert(error) from error.__cause__
                 if not has_warned:
                     logger.warning("waiting up to %g s for the cluster: %s", OUTAGE_MAX, error)
                     has_warned = True
             time.sleep(RETRY_AFTER)
 
+    def _note_failure(self, error: ReplidictError, began: float) -> None:
+        """Assume an outage for a while if a call has failed after a long wait."""
+        if (now := time.monotonic()) - began > self._timeout / 2:
+            self._outage_cause = "another write timed out" if isinstance(error, OutcomeUnknown) else str(error)
+            self._outage_until = self._retrying.until = now + 1.5 * self._timeout
+
+    def check_available(self) -> None:
+        """A circuit breaker for senders: during an outage, one thread probes the cluster, and the others get
+        `ClusterUnavailable` quickly. Threads queue up for Celery's connections, so their waits would add up."""
+        if time.monotonic() >= self._outage_until or is_in_task():
+            return
+        if self._probing_pid != os.getpid():
+            self._probing_pid = os.getpid()
+            try:
+                self.call(lambda d: with_timeout(d, RETRY_SHARE * self._timeout).barrier())
+                self._outage_until = 0
+            finally:
+                self._probing_pid = None
+        else:
+            time.sleep(PROBE_WAIT)
+            if self._outage_until:
+                raise ClusterUnavailable(f"the cluster is still unavailable after this error: {self._outage_cause}")
+
     def send_once(self, send: Callable[[Dict], object], task_id: str | None) -> None:
         """Like `call`, for a function that sends a message. Raises `MaybeSent` if its outcome is unknown."""
 
         def attempt(d: Dict) -> None:
+            began = time.monotonic()
             try:
                 send(d)
             except OutcomeUnknown as error:
+                self._note_failure(error, began)
                 what = f"the task {task_id}" if task_id else "the message"
                 raise MaybeSent(
                     f"{what} may have been queued, but the cluster has not confirmed it. Check that a majority of the "

@@ -79,6 +79,7 @@ class ReplidictTransport(virtual.Transport):
 
     @override
     def establish_connection(self) -> Any:
+        self.site.check_available()
         self.site.call(ReplicatedDict.barrier)
         return super().establish_connection()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from math import inf
@@ -383,6 +385,46 @@ def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
     monkeypatch.setattr(ReplicatedDict, "barrier", time_out)
     with pytest.raises(OperationalError, match="no majority"):
         app.send_task("note")
+
+
+@pytest.mark.parametrize("backend", [None, "rpc://"])
+@pytest.mark.parametrize("error", [NotCommitted, OutcomeUnknown])
+def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch, backend, error):
+    """Otherwise the waits of threads that queue up for Celery's connections would add up."""
+    app, clock = app_for(url, result_backend=backend, task_publish_retry=False, broker_connection_timeout=0.01), Mock()
+    is_waiting, has_ended, put, barrier = threading.Event(), threading.Event(), JobQueue.put, ReplicatedDict.barrier
+
+    def time_out(*_, **__):
+        clock.monotonic.return_value += 60
+        raise error("no majority")
+
+    def after_outage(function):
+        def call(*args, **kwargs):
+            assert has_ended.is_set() or not is_waiting.is_set(), "a second sender waits"
+            is_waiting.set()
+            has_ended.wait(TIMEOUT)
+            return function(*args, **kwargs)
+
+        return call
+
+    clock.monotonic.return_value = 0
+    monkeypatch.setattr(site, "time", clock)
+    monkeypatch.setattr(JobQueue, "put", time_out)
+    with pytest.raises(OperationalError):
+        app.send_task("note")
+    monkeypatch.setattr(JobQueue, "put", after_outage(put))
+    monkeypatch.setattr(ReplicatedDict, "barrier", after_outage(barrier))
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(app.send_task, "note")
+        try:
+            assert is_waiting.wait(TIMEOUT)
+            with pytest.raises(OperationalError, match="still unavailable"):
+                app.send_task("note")
+        finally:
+            has_ended.set()
+        first.result()
+    app.send_task("note")
+    assert counts(node, "celery").waiting == 2
 
 
 def test_broadcasts_leave_nothing_behind(node, connection):
