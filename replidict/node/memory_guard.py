@@ -103,7 +103,8 @@ class MemoryGuard:
         if self.refusal is None:
             why = (
                 f"{self._describe(left, dict_bytes)}. Delete keys, lower the quotas of caches, give the process more "
-                "memory, or restart it to free memory that is fragmented or leaked"
+                "memory, or restart it to free memory that is fragmented or leaked. The environment variable "
+                "PYTHONMALLOC=malloc lets large values reuse the memory of small ones"
             )
             self.refusal = f"this write was not applied, because {why}"
             logger.warning("values are refused with DictFull, beginning with the largest, because %s", why)
