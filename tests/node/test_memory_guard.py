@@ -66,6 +66,7 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
     ):
         wait_until(lambda: other.status().max_dict_bytes is not None, "there is a limit")
         node, limit = node_of(short), other.status().max_dict_bytes
+        short["lasting"] = bytes(100_000)  # or deleting one key would count as shrinking, which ends the refusal
         with monkeypatch.context() as patched:
             patched.setattr(node._limit_keeper._guard, "_measure", lambda: MiB)
             wait_until(lambda: copy_of(program).proposals.out_of_memory, "the program knows")
