@@ -219,21 +219,23 @@ class AccessDenied(SecurityError, NotCommitted):
 
 
 class _Internal(type):
-    """Makes a subclass look like its first base in tracebacks, pickles, messages and the results of writes. Their
-    reader may run an earlier release, which lacks the subclass."""
+    """Makes a subclass look like its first base in tracebacks, messages and the results of writes. Their reader may
+    run an earlier release, which lacks the subclass."""
 
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> None:
         super().__init__(name, bases, namespace)
         cls.__name__ = cls.__qualname__ = bases[0].__name__
+        cls.attribute_of_base = f"_{name}"
+        setattr(bases[0], cls.attribute_of_base, cls)
 
 
-def _pickle_as_public(kind: _Internal) -> tuple[Any, tuple[str]]:
-    from pkgutil import resolve_name  # slow to import, and rarely needed
+def _reduce_internal(kind: _Internal) -> tuple[Any, tuple[type, str, type]]:
+    """Pickle an internal class so that a release that lacks it gets its base."""
+    base = kind.__bases__[0]
+    return getattr, (base, kind.attribute_of_base, base)
 
-    return resolve_name, (f"{__name__}:{kind.__name__}",)
 
-
-copyreg.pickle(_Internal, _pickle_as_public)
+copyreg.pickle(_Internal, _reduce_internal)
 
 
 class MissingRight(AccessDenied, metaclass=_Internal):

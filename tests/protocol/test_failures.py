@@ -40,8 +40,15 @@ def test_the_receiver_knows_the_cause(fail, public, internal):
     assert type(received) is type(refusal_in(f"{name}: {text}")) is internal
 
 
-def test_pickles_and_tracebacks_have_the_public_class():
+def test_an_unknown_outcome_stays_one_in_a_pickle():
+    error = pickle.loads(pickle.dumps(errors.StorageOutcomeUnknown("text")))  # noqa: S301
+    assert isinstance(error, errors.OutcomeUnknown) and isinstance(error, errors.StorageError)
+
+
+def test_tracebacks_and_earlier_releases_see_the_public_class(monkeypatch):
     """A program of an earlier release may get the error from a worker, and Celery pickles its class as well."""
-    kind, error = pickle.loads(pickle.dumps((errors.ValueTooLarge, errors.ValueTooLarge("text"))))  # noqa: S301
+    pickled = pickle.dumps((errors.ValueTooLarge, errors.ValueTooLarge("text")))
+    monkeypatch.delattr(EncodingError, "_TooLarge")
+    kind, error = pickle.loads(pickled)  # noqa: S301
     assert kind is type(error) is EncodingError and str(error) == "text"
     assert format_exception_only(errors.ValueTooLarge("text")) == format_exception_only(error)
