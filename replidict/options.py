@@ -60,6 +60,60 @@ def as_seconds(duration: Other | timedelta) -> Other | float:
 class Options:
     """Timings (in seconds, or as a `timedelta`) and limits of one node. Use the same options on all nodes.
 
+    Attributes:
+        heartbeat: How often an idle leader sends heartbeats, in seconds (Raft 5.2).
+        election_timeout: How long a follower waits for a silent leader before it starts an election, in seconds. Must
+            be at least 3 heartbeats. The actual wait is a random time between one and two times this value (Raft 5.2).
+            If the follower sees that the leader's process has ended, it starts an election at once, unless
+            `lease_reads` is set. A leader steps down if it has not heard from a majority for `election_timeout` seconds
+            (thesis 6.2).
+        durability: When a write is acknowledged. With `"fsync"`, this happens once a majority has synced the write to
+            disk. With `"process"`, it happens once a majority has passed the write to the operating system. Such a
+            write survives if processes crash, but can be lost if machines crash: after a power failure, a node may
+            start with an older state without noticing.
+        lease_reads: Whether a leader with a valid lease answers linearizable reads without asking a majority (thesis
+            6.4.1). This is safe as long as no node's clock runs more than a tenth faster than another's. The clocks
+            need not show the same time.
+        max_key_bytes: The maximum size of an encoded key, in bytes. Must be at most 1 MiB.
+        max_value_bytes: The maximum size of an encoded value, in bytes. Must be at most 512 MiB. While a node sends a
+            large value or writes it to disk, it sends no heartbeats. So if you raise this limit, raise
+            `election_timeout`, too.
+        max_command_bytes: `update()` is atomic up to this many encoded bytes. A larger update is split into several
+            commands, in order.
+        max_dict_bytes: How large the dict may get, in bytes, as `Status.dict_bytes` counts them. A write that would
+            take it past this limit raises `DictFull`. With None, the limit follows from the memory that this node may
+            use. If the members have different limits, the smallest one applies to all.
+        log_retain: How many applied log entries are kept for followers that lag behind. A follower that needs older
+            ones gets a snapshot.
+        snapshot_retain: How many automatic snapshots are kept in the node's directory. The history that `Archive` reads
+            reaches back to the oldest. 0 disables both.
+        scrub_bytes_per_second: The rate of the background check that scans a node's files for damage before the data is
+            needed, in bytes per second. 0 disables the check. With the default, a gigabyte takes about an hour.
+        history_entries: How many changes to keys a node keeps in memory for watches: see `ReplicatedDict.watch`.
+        history_bytes: How much memory a node may use for the changes that it keeps for watches, in bytes. The memory
+            that the dict itself needs is not included. One large command may exceed both limits until a few more writes
+            are made. A member with less than 1 GiB of memory lowers the default as the dict gets full, down to a
+            sixteenth of that memory.
+        switch_interval: How long a node waits for the GIL in a busy program, in seconds. If other threads are computing
+            while writes or linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and
+            restores it within a second after the last such call. An interval that the program has set itself is never
+            changed. None turns this off. The minimum is a microsecond.
+        replace_after: How long a voter may be silent, behind or unstable before the leader gives its vote to a standby,
+            in seconds. Also how long a standby must be healthy before it gets a vote for its `zone` or
+            `leader_priority`. It applies only to clusters that use `discover`.
+        forget_after: How long a member without a vote may be silent before the leader removes it, in seconds. It
+            applies only to members that were started with `discover`. A member that comes back later is added again.
+        require_encryption: Whether to raise `SecurityError` instead of using the network without `secret`, `tls` or
+            `token`.
+        archive_interval: With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most
+            this much is missing, plus the time of one upload.
+        archive_retain: With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never
+            the newest snapshot and its log. So a deleted value can stay a day longer, or until the next write if the
+            dict is idle.
+        max_feature_level: The feature level above which the cluster doesn't rise while this node is a member. With 6,
+            every node can be rolled back to release 0.6.0, and with 5 also to 0.5.0. None means no limit. It can't
+            lower a level that the cluster has already reached.
+
     Raises:
         ValueError: An option has an invalid value. The error message names the option.
 
@@ -71,91 +125,25 @@ class Options:
     """
 
     heartbeat: float = 0.1
-    """How often an idle leader sends heartbeats, in seconds (Raft 5.2)."""
-
     election_timeout: float = 0.5
-    """How long a follower waits for a silent leader before it starts an election, in seconds. Must be at least 3
-    heartbeats. The actual wait is a random time between one and two times this value (Raft 5.2). If the follower sees
-    that the leader's process has ended, it starts an election at once, unless `lease_reads` is set. A leader steps down
-    if it has not heard from a majority for `election_timeout` seconds (thesis 6.2)."""
-
     durability: Literal["fsync", "process"] = "fsync"
-    """When a write is acknowledged. With `"fsync"`, this happens once a majority has synced the write to disk. With
-    `"process"`, it happens once a majority has passed the write to the operating system. Such a write survives if
-    processes crash, but can be lost if machines crash: after a power failure, a node may start with an older state
-    without noticing."""
-
     lease_reads: bool = False
-    """Whether a leader with a valid lease answers linearizable reads without asking a majority (thesis 6.4.1).
-    This is safe as long as no node's clock runs more than a tenth faster than another's. The clocks need not show the
-    same time."""
-
     max_key_bytes: int = 64 * 1024
-    """The maximum size of an encoded key, in bytes. Must be at most 1 MiB."""
-
     max_value_bytes: int = 4 * MiB
-    """The maximum size of an encoded value, in bytes. Must be at most 512 MiB. While a node sends a large value or
-    writes it to disk, it sends no heartbeats. So if you raise this limit, raise `election_timeout`, too."""
-
     max_command_bytes: int = MiB
-    """`update()` is atomic up to this many encoded bytes. A larger update is split into several commands, in order."""
-
     max_dict_bytes: int | None = None
-    """How large the dict may get, in bytes, as `Status.dict_bytes` counts them. A write that would take it past this
-    limit raises `DictFull`. With None, the limit follows from the memory that this node may use. If the members have
-    different limits, the smallest one applies to all."""
-
     log_retain: int = 20_000
-    """How many applied log entries are kept for followers that lag behind. A follower that needs older ones gets a
-    snapshot."""
-
     snapshot_retain: int = 3
-    """How many automatic snapshots are kept in the node's directory. The history that `Archive` reads reaches back to
-    the oldest. 0 disables both."""
-
     scrub_bytes_per_second: int = 256 * 1024
-    """The rate of the background check that scans a node's files for damage before the data is needed, in bytes per
-    second. 0 disables the check. With the default, a gigabyte takes about an hour."""
-
     history_entries: int = 100_000
-    """How many changes to keys a node keeps in memory for watches: see `ReplicatedDict.watch`."""
-
     history_bytes: int = 64 * MiB
-    """How much memory a node may use for the changes that it keeps for watches, in bytes. The memory that the dict
-    itself needs is not included. One large command may exceed both limits until a few more writes are made. A
-    member with less than 1 GiB of memory lowers the default as the dict gets full, down to a sixteenth of that
-    memory."""
-
     switch_interval: float | None = 0.001
-    """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or
-    linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and restores it within a
-    second after the last such call. An interval that the program has set itself is never changed. None turns this
-    off. The minimum is a microsecond."""
-
     replace_after: float = 60.0
-    """How long a voter may be silent, behind or unstable before the leader gives its vote to a standby, in seconds.
-    Also how long a standby must be healthy before it gets a vote for its `zone` or `leader_priority`. It applies only
-    to clusters that use `discover`."""
-
     forget_after: float = 3600.0
-    """How long a member without a vote may be silent before the leader removes it, in seconds. It applies only to
-    members that were started with `discover`. A member that comes back later is added again."""
-
     require_encryption: bool = False
-    """Whether to raise `SecurityError` instead of using the network without `secret`, `tls` or `token`."""
-
     archive_interval: float = 10.0
-    """With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most this much is
-    missing, plus the time of one upload."""
-
     archive_retain: float = 7 * 86400.0
-    """With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never the newest
-    snapshot and its log. So a deleted value can stay a day longer, or until the next write if the dict is idle."""
-
     max_feature_level: int | None = None
-    """The feature level above which the cluster doesn't rise while this node is a member. With 6, every node can be
-    rolled back to release 0.6.0, and with 5 also to 0.5.0. None means no limit. It can't lower a level that the cluster
-    has already reached."""
 
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 

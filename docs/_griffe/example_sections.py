@@ -13,7 +13,7 @@ SECTION = re.compile(r"^Example:\n((?:    .*\n?|\n)+)", re.MULTILINE)
 def as_code(section: re.Match[str]) -> str:
     """The section, with a heading that griffe knows and a body that it shows as code."""
     body = section[1].rstrip()
-    return f"Examples:\n{body}\n" if ">>>" in body else f"Examples:\n    ```python\n{body}\n    ```\n"
+    return f"Examples:\n{body}\n\n" if ">>>" in body else f"Examples:\n    ```python\n{body}\n    ```\n\n"
 
 
 class ExampleSections(griffe.Extension):  # type: ignore[misc]

@@ -97,6 +97,14 @@ K2 = TypeVar("K2", bound=Hashable)
 class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     """A dict that Raft replicates to every node of a cluster. Each node stores it on disk.
 
+    Example:
+        >>> from replidict import ReplicatedDict
+        >>> with ReplicatedDict("data") as stored:
+        ...     stored["greeting"] = "hello"
+        >>> with ReplicatedDict("data") as stored:
+        ...     stored["greeting"]
+        'hello'
+
     Opening a `ReplicatedDict` starts a node in this process or, with `share=True`, in a separate process. Writes return
     once a majority of the voters has them on disk. Plain reads use this node's copy, without the network. If `copy`
     leaves a key out, reading it takes a round trip to the node, and raises `ReadTimeout` if no node answers.
@@ -162,14 +170,6 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         ReplidictError: The node can't listen at `listen` or `address`, or the cluster refuses `join`.
         NotCommitted, OutcomeUnknown: The node did not become a member within `timeout`; open it again with the same
             arguments.
-
-    Example:
-        >>> from replidict import ReplicatedDict
-        >>> with ReplicatedDict("data") as stored:
-        ...     stored["greeting"] = "hello"
-        >>> with ReplicatedDict("data") as stored:
-        ...     stored["greeting"]
-        'hello'
     """
 
     _locked = staticmethod(locked)
@@ -809,7 +809,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; to find out,
                 read the value with `linearizable=True` from this dict, before you close it.
             ClosedError: The dict is closed.
-            StorageError: The node has stopped because its disk failed.
+            StorageError: The node has stopped because its disk failed. If the write was in flight, it may have been
+                applied, and the error is also an `OutcomeUnknown`.
 
         Example:
             >>> d.set("greeting", "hello")

@@ -67,7 +67,7 @@ def _retention_of(given: str | float) -> object:
 @click.option("--no-vote", is_flag=True, help="With --join or --discover: never vote.")
 @click.option(
     "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
-    help="The highest leads; 0 never. Default: 1.",
+    help="Highest leads; 0 hands over. Default: 1.",
 )  # fmt: skip
 @click.option(
     "--heartbeat", type=duration_of, default=Options.heartbeat, show_default=True, metavar="TIME",

@@ -1,4 +1,4 @@
-"""`DictCopy`, the base class of all copies of the dict, and the thread that runs a copy."""
+"""`DictCopy`, the base class of all copies of the dict."""
 
 from __future__ import annotations
 
@@ -75,9 +75,9 @@ class StepEnd:
 #
 # `DictCopy` has what every copy of the dict needs for writes, reads, leases, locks and watches.
 #
-# It has two subclasses. A `RaftNode` is a member of the cluster. An `RemoteCopy` belongs to a process that uses
-# another process's member. Both apply the same log to the same kind of state machine, but they get the log from
-# different places.
+# A `RaftNode` is a member of the cluster. A `RemoteCopy` belongs to a process that uses another process's member. Both
+# apply the same log, but get it from different places. A `PartialCopy` is a remote copy that applies no log: its node
+# sends it the effects that concern it.
 
 
 OF_PARENT = "it belongs to the process that this one was forked from"
