@@ -29,12 +29,13 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 
 extra_css: [extra.css]
-hooks: [docs/_hooks/example_sources.py]
+hooks: [docs/_hooks/example_sources.py, docs/_hooks/generated_sections.py]
 
 nav:
   - Home: index.md
   - Get started:
       - tutorial.md
+      - guarantees.md
       - guides/setups.md
       - guides/fastapi.md
       - guides/examples.md
@@ -79,13 +80,16 @@ nav:
       - reference/api/http.md
       - reference/api/contrib.md
       - reference/command.md
+      - reference/command-options.md
       - reference/http.md
       - reference/options.md
       - reference/limits.md
+      - reference/stability.md
       - reference/benchmarks.md
       - reference/glossary.md
   - How it works:
       - internals/design.md
+      - internals/raft.md
       - internals/simulation.md
       - internals/chaos-tests.md
 

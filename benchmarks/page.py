@@ -31,7 +31,7 @@ def number(value: float) -> str:
 
 def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
     """Format the figure that a selector picks; see `tables.toml`."""
-    case = dict(selector)
+    case = {name: value for name, value in selector.items() if name != "benchmark"}
     figure, second, unit = case.pop("figure"), case.pop("in brackets", None), case.pop("unit", "")
     combine = COMBINE[case.pop("rounds", "median")]
     found = [
@@ -47,26 +47,37 @@ def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
     return f"{text} ({number(combine(found[0][second]))})" if second else text
 
 
-def source(name: str, about: dict[str, Any]) -> str:
-    """Return the line below a table that says where its figures come from."""
-    rounds = "one round" if about["runs"] == 1 else f"{about['runs']} rounds"
-    command = f"python -m benchmarks {name}{' --quick' if about['quick'] else ''}"
-    return f"<small>`{command}`, {rounds}, replidict {about['versions']['replidict']}, {about['date'][:10]}</small>"
+def source(results: Saved) -> str:
+    """Return the line below a table that says where its figures come from. Similar runs share one command."""
+    runs: dict[tuple[str, str], list[str]] = {}
+    for name, result in results.items():
+        about = result["about"]
+        rounds = "one round" if about["runs"] == 1 else f"{about['runs']} rounds"
+        details = f"{rounds}, replidict {about['versions']['replidict']}, {about['date'][:10]}"
+        runs.setdefault((" --quick" if about["quick"] else "", details), []).append(name)
+    parts = (f"`python -m benchmarks {' '.join(names)}{flag}`, {details}" for (flag, details), names in runs.items())
+    return f"<small>{'; '.join(parts)}</small>"
+
+
+def benchmarks_of(layout: dict[str, Any]) -> dict[str, str]:
+    """Return the name of the benchmark for each row of a table."""
+    return {label: row.get("benchmark") or layout["benchmark"] for label, row in layout["rows"].items()}
 
 
 def table(layout: dict[str, Any], saved: Saved) -> str:
     """Return a table, its source, and anything that went wrong while it was measured."""
-    name = layout["benchmark"]
-    if name not in saved:
-        return f"Not measured yet. Run `python -m benchmarks {name}`."
-    result, columns = saved[name], layout["columns"]
+    names, columns = benchmarks_of(layout), layout["columns"]
+    if missing := sorted(set(names.values()) - saved.keys()):
+        return f"Not measured yet. Run `python -m benchmarks {' '.join(missing)}`."
+    results = {name: saved[name] for name in names.values()}
     lines = [f"| {' | '.join([layout['corner'], *columns])} |", f"|---|{'--:|' * len(columns)}"]
     for label, row in layout["rows"].items():
-        cells = (cell(result, layout.get("all", {}) | row | column) for column in columns.values())
+        cells = (cell(results[names[label]], layout.get("all", {}) | row | column) for column in columns.values())
         lines.append(f"| {' | '.join([label, *cells])} |")
-    lines += ["", source(name, result["about"])]
-    remarks = [f"Note: {each.replace('stock', 'PySyncObj')}." for each in result["caveats"]]
-    if result["failed"]:
+    lines += ["", source(results)]
+    caveats = [each for result in results.values() for each in result["caveats"]]
+    remarks = [f"Note: {each.replace('stock', 'PySyncObj')}." for each in caveats]
+    if any(result["failed"] for result in results.values()):
         remarks.append("**This benchmark failed**, so its figures are incomplete. The saved results have the error.")
     return "\n\n".join(["\n".join(lines), *remarks])
 

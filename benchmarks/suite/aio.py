@@ -1,4 +1,7 @@
-"""Writes from coroutines in one event loop."""
+"""Writes from coroutines in one event loop.
+
+The lag is how late the event loop runs a timer meanwhile.
+"""
 
 from __future__ import annotations
 

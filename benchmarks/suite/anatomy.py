@@ -1,4 +1,7 @@
-"""Where the time of one write goes, phase by phase, on the leader of three nodes."""
+"""Where the time of one write goes, phase by phase, on the leader of three nodes.
+
+The followers commit the entry while the leader does. The medians of the phases need not add up to that of the whole.
+"""
 
 from __future__ import annotations
 

@@ -23,4 +23,4 @@ class Benchmark:
     repeated: bool = True
     """Whether `--runs` applies. It does not if one round takes many minutes."""
     by_default: bool = True
-    """Whether it runs if no benchmark is named. Those that do are published in docs/reference/benchmarks.md."""
+    """Whether it runs if no benchmark is named. The figures of those that do are kept in `results.json`."""

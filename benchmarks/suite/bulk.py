@@ -1,4 +1,7 @@
-"""Measures how fast large calls of `update()` load many small entries."""
+"""Measures how fast large calls of `update()` load many small entries.
+
+Keys have 12 characters, and values 10 bytes. Each call is one transaction in etcd, and one command in PySyncObj.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@ down the other members.
 
 The yardstick is one blocking TCP round trip from the same program at the default switch interval, which is the least
 that a client of any server pays.
+
+Beside one computing thread, a round trip waits 5 ms for the GIL once or twice, depending on how the kernel schedules
+the threads. In a run in which it waits only once, a write can take longer than a round trip.
 """
 
 from __future__ import annotations

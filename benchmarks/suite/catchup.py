@@ -1,4 +1,8 @@
-"""A follower that lacks 100,000 log entries gets them from the leader's log, while writes go on."""
+"""A follower that lacks 100,000 log entries gets them from the leader's log, while writes go on.
+
+Batching is turned off and the whole log is kept, so that every missed write is a log entry of its own. The time runs
+from the start of the follower's process.
+"""
 
 from __future__ import annotations
 

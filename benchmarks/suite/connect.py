@@ -1,5 +1,8 @@
 """Clients that are not members: their reads and writes, what they cost the writes of others, and how long connecting
-takes."""
+takes.
+
+The idle clients run in two processes, which compete with the nodes for the CPU.
+"""
 
 from __future__ import annotations
 

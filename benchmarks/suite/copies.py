@@ -1,4 +1,8 @@
-"""Connected programs that copy only some keys, or none: what they save, and what a read through the node costs."""
+"""Connected programs that copy only some keys, or none: what they save, and what a read through the node costs.
+
+Idle clients run in processes of 100, which compete with the nodes for the CPU. For the scan, the nodes don't sync to
+disk, because a single sync can take hundreds of milliseconds, with or without a scan.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Writes by futures, from one thread."""
+"""Writes by futures, from one thread.
+
+The etcd client uses gRPC futures.
+"""
 
 from __future__ import annotations
 

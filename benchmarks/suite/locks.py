@@ -1,4 +1,7 @@
-"""How long a lock takes from its release to the next holder: on another node, and with a hundred waiters."""
+"""How long a lock takes from its release to the next holder: on another node, and with a hundred waiters.
+
+etcd uses its own lock service, with one lease per client.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What streams, queues and clearing a sub-dict cost, compared with a plain write."""
+"""What streams, queues and clearing a sub-dict cost, compared with a plain write.
+
+With `get`, taking a job and finishing it are two writes. A worker finishes one job and takes the next in one write.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Reads of a short string: local and linearizable, on the leader and on a follower, and with `lease_reads=True`."""
+"""Reads of a short string: local and linearizable, on the leader and on a follower, and with `lease_reads=True`.
+
+The dict has 1,000 keys. The time of a local read includes reading the clock.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A follower that is too far behind for the log gets a snapshot while writes go on, by the number of keys."""
+"""A follower that is too far behind for the log gets a snapshot while writes go on, by the number of keys.
+
+The time runs from the start of the follower's process.
+"""
 
 from __future__ import annotations
 

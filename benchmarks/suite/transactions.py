@@ -1,4 +1,8 @@
-"""Transactions of two keys with few and with many conflicts, and increments of one number."""
+"""Transactions of two keys with few and with many conflicts, and increments of one number.
+
+Each transaction reads two numbers and moves 1 between them. After a conflict, it runs again. The etcd client reads in
+one transaction, and writes in a second one that compares revisions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The public names, which programs import from `replidict`."""
+"""The public names, which programs import from `replidict`.
+
+`import replidict` leaves out asyncio and `ssl`, which are loaded on first use. It does load the engine and the storage,
+although only opening a dict needs them. Deferring those would save no time in a program that opens a dict. It would
+also break a program that drops its privileges before opening, and could mix two releases in a server that is upgraded
+between importing and forking.
+"""
 
 from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
 from replidict.api.archive import Archive, Past, Version

@@ -6,6 +6,9 @@ Rules:
    the GIL, and so the node, for too long, and a full node has no memory for them. So the groups are kept encoded, and
    spread by hash over many buckets. Each bucket is added up and sorted by itself, and then all are merged.
 2. Keys and values are from one moment. Whether a key has a ttl or is a job is looked up when the key is counted.
+
+The dict keeps no totals by prefix, so writes pay nothing for this. The thread that counts often gives up the GIL.
+`python -m benchmarks usage` measures what it does to writes.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ Rules:
 4. Below `LABEL_LEVEL`, earlier releases wrote no labels. So if anything was written before that level, a value without
    a label may be any codec's, and every codec may read it. Otherwise the dict is *fully labelled*, and such a value is
    the built-in codec's.
+
+The label belongs to the value rather than the dict, for two reasons. Nodes without the codec, such as `replidict
+serve`, must be able to run. And nobody knows the codec of an old directory, so recording the codec of the first program
+that opens it could lock out the right one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Applies transactions and increments. All results are computed before anything changes."""
+"""Applies transactions and increments. All results are computed before anything changes.
+
+A transaction may have read a range of keys. The command carries the number of keys in the range and their highest
+revision, and each node counts again if anything was written since. A node that has no sorted index goes through all its
+keys for that, and builds a part of the index each time: it is complete after 20 such commits, or after 100 with a
+million keys.
+"""
 
 from __future__ import annotations
 

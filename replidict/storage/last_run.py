@@ -11,6 +11,8 @@ Rules:
 3. The offset changes only a little while a node runs, so the file is rarely written.
 4. The earlier processes are dead if they had this very directory, because this process now has its lock. A copy of the
    directory proves nothing.
+
+The offset has the same effect as storing the time with each log entry, but a write needs no further system call.
 """
 
 from __future__ import annotations

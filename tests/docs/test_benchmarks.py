@@ -205,14 +205,21 @@ def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_the_page_shows_the_saved_results() -> None:
-    """docs/reference/benchmarks.md has every table once, with the saved figures, and covers the benchmarks of a default
-    run."""
+    """docs/reference/benchmarks.md has every table once, with the saved figures. A default run renews all of them."""
     text, saved = page.PAGE.read_text(), load(page.RESULTS)
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
     published = {each.name for each in BENCHMARKS if each.by_default}
-    assert {layout["benchmark"] for layout in page.TABLES.values()} == published <= saved.keys()
+    shown = {name for layout in page.TABLES.values() for name in page.benchmarks_of(layout).values()}
+    assert shown <= published <= saved.keys()
     assert [name for name in published if saved[name]["failed"]] == []
+
+
+def test_a_table_names_the_release_of_each_benchmark() -> None:
+    """If only one of its benchmarks is measured again, the others don't pass for new."""
+    saved = load(page.RESULTS)
+    saved["reads"]["about"]["versions"]["replidict"] = "99"
+    assert re.search(r"; `python -m benchmarks reads`, [^;]*replidict 99", page.table(page.TABLES["headlines"], saved))
 
 
 def test_a_cell_combines_the_rounds() -> None:
@@ -236,9 +243,9 @@ def test_a_cell_combines_the_rounds() -> None:
 def test_failures_are_in_the_report() -> None:
     """A benchmark that failed is reported as failed, not left out. So are single calls that failed."""
     about = {"versions": {"replidict": "1"}, "date": "2026-01-01T00:00:00", "runs": 1, "quick": False}
-    result = Result("idle", "title", caveats=["3 of the calls failed"], failed="Failed: why", about=about)
+    result = Result("restart", "title", caveats=["3 of the calls failed"], failed="Failed: why", about=about)
     assert "FAILED: Failed: why" in plain(result) and "3 of the calls failed" in plain(result)
-    table = page.table(page.TABLES["idle"], {"idle": result.as_json()})
+    table = page.table(page.TABLES["restart"], {"restart": result.as_json()})
     assert "**This benchmark failed**" in table and "3 of the calls failed" in table and "why" not in table
 
 

@@ -6,10 +6,13 @@ import re
 from pathlib import Path
 from types import ModuleType
 
+import click
 import pytest
 
 import replidict.http
 import replidict.testing
+from docs._hooks.generated_sections import on_page_markdown
+from replidict.command.main import main
 from tests.support.serving import ROOT
 
 DOCS = ROOT / "docs"
@@ -86,3 +89,23 @@ def test_every_page_is_in_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text()
     pages = [str(page.relative_to(DOCS)) for page in DOCS.glob("**/*.md")]
     assert [page for page in pages if not re.search(rf"[ :]{re.escape(page)}$", navigation, re.MULTILINE)] == []
+
+
+def test_the_site_has_the_guarantees_of_the_readme() -> None:
+    """They are written once, and the site includes all of them."""
+    names = re.compile(r"^\d+\. \*\*(.+?)\*\*", re.MULTILINE)
+    shown = names.findall(on_page_markdown((DOCS / "guarantees.md").read_text()))
+    assert "Durable." in shown
+    assert shown == names.findall((ROOT / "README.md").read_text())
+
+
+def test_the_site_has_every_option_of_the_command() -> None:
+    """Each option is in the section of its command, including those of subcommands such as `token create`."""
+    page = on_page_markdown((DOCS / "reference/command-options.md").read_text())
+    sections = dict(section.split("\n", 1) for section in page.split("\n## "))
+    commands = [("replidict", main)]
+    while commands:
+        name, command = commands.pop()
+        flags = {flag for each in command.params if isinstance(each, click.Option) for flag in each.opts}
+        assert flags <= set(re.findall(r"-[\w-]+", sections[name])), name
+        commands += [(f"{name} {child}", each) for child, each in getattr(command, "commands", {}).items()]

@@ -1,0 +1,65 @@
+"""The functions, tests, mutants and messages that the manual's tables cite exist."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from tests.simulator.mutants import MUTANTS
+from tests.support.serving import ROOT
+
+
+def cited(page: str, heading: str) -> list[str]:
+    """Return the code spans in one column of a page's first table."""
+    table = re.search(r"(^\|.*\n)+", (ROOT / "docs" / page).read_text(), re.MULTILINE)[0]
+    headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
+    spans = [span for row in rows for span in re.findall(r"`(.+?)`", row[headings.index(heading)])]
+    assert spans
+    return spans
+
+
+def is_defined(name: str) -> bool:
+    """Whether `path::function` or `path::Class.method` exists."""
+    path, qualified_name = name.split("::")
+    node = ast.parse((ROOT / path).read_text())
+    for part in qualified_name.split("."):
+        node = next((child for child in node.body if getattr(child, "name", None) == part), None)
+        if node is None:
+            return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("page", "heading", "folder"),
+    [
+        ("guarantees.md", "Test", "tests"),
+        ("internals/raft.md", "Test", "tests"),
+        ("internals/raft.md", "Function", "replidict"),
+    ],
+)
+def test_cited_functions_exist(page, heading, folder):
+    """Each is defined in the file that the table names."""
+    assert [name for name in cited(page, heading) if not is_defined(f"{folder}/{name}")] == []
+
+
+def test_a_missing_function_is_noticed():
+    """A method of another class in the same file doesn't count."""
+    assert not is_defined("replidict/raft/elections.py::LeaderDeath.see_term")
+
+
+def test_cited_mutants_exist():
+    """The simulator knows each mutant of the Raft table."""
+    assert [name for name in cited("internals/raft.md", "Mutant") if name not in MUTANTS] == []
+
+
+def test_the_runbook_quotes_real_messages():
+    """Each message in the index of symptoms is part of a string in the package, and not only of a docstring."""
+    strings = []
+    for path in (ROOT / "replidict").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    text = "\n".join(strings)
+    assert [quote for quote in cited("operations/runbook.md", "The error or the log says") if quote not in text] == []
