@@ -38,7 +38,7 @@ _VOLATILE = [
     (r"\b[0-9a-f]{32}\b", "ID"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d([,.]\d+)?([+-]\d\d:\d\d)?", "TIME"),
     (r"\b(Mon|Tue|Wed|Thu|Fri|Sat|Sun), \d\d \w{3} \d{4} [\d:]+ GMT", "TIME"),
-    (r"\b\d+(\.\d+)? (s|seconds|minutes)\b", "SECONDS"),
+    (r"\b\d+(\.\d+)? (s|seconds?|minutes?)\b", "SECONDS"),
     (r"\b\d+(\.\d+)? ([KMG]iB|bytes)\b", "SIZE"),
     (r"^(set|get|get --local) +\d.*", r"\1 FIGURES"),
     (r"^ *\d+ +\d+ +(yes|unknown) ", r"N N \1 "),
