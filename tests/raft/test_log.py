@@ -295,3 +295,12 @@ def test_a_command_too_large_for_a_message_is_not_appended() -> None:
             forwarding.on_propose(a.peer("b"), Propose(a.state.term, command))
     empty = cmd.encode(cmd.Batch(7, 3, 2, []))
     assert proposed == [small, small, empty, empty, cmd.NO_OP, cmd.NO_OP]
+
+
+def test_an_acknowledgement_waits_for_the_disk() -> None:
+    """A follower's answer is held back until the entries are stored (figure 2)."""
+    with a_node("1", term=1) as a:
+        a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
+        assert a.sent_to("b") == []
+        a.outbox.commit_and_send()
+        assert [reply.match_index for reply in a.sent_to("b")] == [2]

@@ -264,3 +264,21 @@ def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) 
         a.state.store.pin("b:1", "id of b")
         assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
+
+
+def test_a_vote_waits_for_the_disk() -> None:
+    """A vote is held back until it is stored (figure 2)."""
+    with a_node("1", term=1) as a:
+        a.elections.on_request_vote(a.peer("b"), RequestVote(2, 1, 1))
+        assert a.sent_to("b") == []
+        a.outbox.commit_and_send()
+        assert a.sent_to("b") == [VoteReply(2, True, False, 2)]
+
+
+def test_an_election_begins_with_a_pre_vote() -> None:
+    """After its election timeout, a node asks the others without increasing its term (9.6)."""
+    with a_node("1", term=1) as a:
+        a.elections.tick()
+        a.outbox.commit_and_send()
+        assert a.sent_to("b") == [RequestVote(1, 1, 1, pre=True)]
+        assert a.state.term == 1
