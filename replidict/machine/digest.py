@@ -24,7 +24,7 @@ from zlib import crc32
 
 import msgspec
 
-from replidict.machine.outcomes import Changes, Item, KeyChange, Session
+from replidict.machine.outcomes import Changes, Columns, Item, KeyChange, Session
 from replidict.runtime.long_work import free, paced
 
 GATHER_ROWS = 2_000
@@ -91,13 +91,11 @@ class StateDigest:
         self._system_rows_after: dict[str, bytes | None] = {}
         self._bytes = 0
 
-    def add_keys(self, rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[tuple[int, bytes, bytes, int]]:
+    def add_keys(self, parts: Iterable[Columns]) -> Iterator[Columns]:
         """Hash the rows of the keys of a state that is being loaded, and yield them."""
-        total = 0
-        for row in rows:
-            total += row_hash(*row)
-            yield row
-        self._keys += total
+        for columns in parts:
+            self._keys += sum(map(row_hash, *columns))
+            yield columns
 
     def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
         """Hash the named rows of a state that is being loaded, and yield them."""

@@ -32,7 +32,16 @@ from replidict.machine.equality import canonical_key, canonical_key_of, canonica
 from replidict.machine.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
 from replidict.machine.key_range import KeyRange
 from replidict.machine.key_runs import KeyRuns
-from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal, StoredKey, compact_key
+from replidict.machine.outcomes import (
+    MAX_CLEAR_EVENTS,
+    Changes,
+    Columns,
+    Item,
+    KeyChange,
+    Removal,
+    StoredKey,
+    compact_key,
+)
 from replidict.machine.size.quotas import QuotaTable
 from replidict.machine.size.weights import weights_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
@@ -281,26 +290,39 @@ MakeItem: TypeAlias = Callable[[StoredKey, bytes, int, int], Item]
 
 
 def items_of(
-    rows: Iterable[tuple[int, bytes, bytes, int]], make_item: MakeItem = Item, known: Mapping[Hashable, Item] = {}
+    parts: Iterable[Columns], make_item: MakeItem = Item, known: Mapping[Hashable, Item] = {}
 ) -> dict[Hashable, Item]:
-    """Build a map from rows of (position, key, value, revision). Raises `EncodingError` if a key can't be decoded.
+    """Build a map from the rows of a state. Raises `EncodingError` if a key can't be decoded.
 
     Items that are equal to those in `known` are shared with that map, which another thread may be changing.
     """
     items: dict[Hashable, Item] = {}
-    revision = 0
-    for position, encoded, value, written in rows:
-        try:
-            key = canonical_key(encoded)
-        except EncodingError as error:
-            raise EncodingError(f"{brief(encoded)}, in row {position}: {error}") from error
-        if written != revision:  # keys that were written together share one int, as they did then
-            revision = written
-        item = make_item(compact_key(key, encoded), value, revision, position)
-        if known and (same := known.get(key)) is not None and same == item:
-            item, key = same, same.share_key(key)
-        items[key] = item
+    for columns in parts:
+        keys = _keys_in(columns)
+        shared: dict[int, int] = {}  # keys that were written together share one int, as they did then
+        revisions = map(shared.setdefault, columns.revisions, columns.revisions)
+        made = map(make_item, map(compact_key, keys, columns.keys), columns.values, revisions, columns.positions)
+        if not known:
+            items.update(zip(keys, made, strict=True))
+            continue
+        for key, item in zip(keys, made, strict=True):
+            if (same := known.get(key)) is not None and same == item:
+                item, key = same, same.share_key(key)
+            items[key] = item
     return items
+
+
+def _keys_in(columns: Columns) -> list[Hashable]:
+    """Return the canonical keys, or raise an `EncodingError` that names the row."""
+    try:
+        return canonical_keys(columns.keys)
+    except EncodingError:
+        for position, encoded in zip(columns.positions, columns.keys, strict=True):
+            try:
+                canonical_key(encoded)
+            except EncodingError as error:
+                raise EncodingError(f"{brief(encoded)}, in row {position}: {error}") from error
+        raise
 
 
 def by_actual_keys(items: dict[Hashable, Item], plain: bool) -> Mapping[Hashable, Item]:
@@ -431,7 +453,7 @@ class KeyMap:
     # -- changing ---------------------------------------------------------------------------------------------------
 
     def _load_keys(self, items: dict[Hashable, Item], revision: int, next_position: int) -> None:
-        self.plain = not any(type(where) is tuple for where in items)
+        self.plain = tuple not in map(type, items)
         self.settled = -1
         self._replace_items(items)
         self.revision = self.settled = revision

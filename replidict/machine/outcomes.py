@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload
 
@@ -136,6 +136,33 @@ class Item(WithKey, frozen=True, gc=False):
     """The revision at which the value was written."""
     position: int
     """The key's position in the insertion order."""
+
+
+class Columns(NamedTuple):
+    """Consecutive rows of a state that is being loaded. Working on whole columns saves function calls for each key."""
+
+    positions: Sequence[int]
+    keys: Sequence[bytes]
+    values: Sequence[bytes]
+    revisions: Sequence[int]
+
+
+COLUMN_ROWS, COLUMN_BYTES = 500, 256 * 1024
+"""`Columns` end after this many rows, or this many bytes of values."""
+
+
+def in_columns(rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[Columns]:
+    """Group rows of (position, key, value, revision)."""
+    rows = iter(rows)
+    while True:
+        part, size = [], 0
+        for row in islice(rows, COLUMN_ROWS):
+            part.append(row)
+            if (size := size + len(row[2])) >= COLUMN_BYTES:
+                break
+        if not part:
+            return
+        yield Columns(*zip(*part, strict=True))
 
 
 class KeyChange(WithKey, frozen=True, gc=False):

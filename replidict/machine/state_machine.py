@@ -47,6 +47,7 @@ from replidict.machine.outcomes import (
     Session,
     SessionOpened,
     answer_without_applying,
+    in_columns,
 )
 from replidict.machine.queues import OtherEntries
 from replidict.machine.size.eviction import Evictor, OverQuota
@@ -89,7 +90,7 @@ class LoadedState:
         self.index, self.revision, self.next_position = index, revision, next_position
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.hashes = StateDigest(self.sessions)
-        self.items = items_of(self.hashes.add_keys(rows), make_item, replaces.items if replaces else {})
+        self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
         self.deadlines = deadlines = LoadedDeadlines()
         known = replaces.coordination.leases.expiring if replaces else {}
         self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))

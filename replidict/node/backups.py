@@ -111,7 +111,7 @@ class Backups:
                 snapshot.copy(source, temporary, self._origin(), look_up=look_up)
             sync(temporary)
             return snapshot.check(temporary, look_up)
-        except (StorageError, *FAILURES) as error:
+        except (StorageError, schema.Damage, *FAILURES) as error:
             self.check_open()
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._end_if_damaged()
@@ -125,7 +125,7 @@ class Backups:
             snapshot.copy(self._node.store.uri, temporary, self._origin(), look_up=look_up)
             sync(temporary)
             return snapshot.describe(temporary)
-        except (StorageError, *FAILURES) as error:
+        except (StorageError, schema.Damage, *FAILURES) as error:
             raise not_made(target, error) from error
 
     def _origin(self) -> schema.Origin:
@@ -273,6 +273,8 @@ def _check_room(directory: Path, needed: int) -> None:
 # 3. A failure is logged, and the node tries again half an hour later. A failed snapshot never stops the node.
 # 4. The local history asks for extra snapshots (see `local_history`). They neither replace nor delay the others, which
 #    may be all that is left from before a large mistake. The newest `EXTRAS` are kept while the node has room.
+# 5. The snapshot of a large dict is put off while the history since the last one is complete, and small beside it. The
+#    history then saves the latest entries instead, so that losing the database loses no more than half an hour.
 
 
 logger = Logger(__name__)
@@ -283,6 +285,10 @@ EVERY = 1800.0  # how old the newest snapshot must be before another is made, in
 POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
 EXTRAS = 2  # one for each half of the history
+
+LARGE_BYTES, HISTORY_SHARE, LONGEST = 8 * 1024 * 1024, 0.1, 6 * 3600.0
+"""Rule 5 applies if the last snapshot has `LARGE_BYTES`, until the history is this share of its size, or until it is
+`LONGEST` seconds old."""
 
 
 class Automatic(HelperThread):
@@ -300,6 +306,8 @@ class Automatic(HelperThread):
         self._wants_extra: Callable[[], bool] = lambda: False
         self.on_pruned: Callable[[], None] = lambda: None
         """Called after old snapshots were deleted."""
+        self.save_history_instead: Callable[[int, float], bool] = lambda index, most_bytes: False
+        """Returns whether the history after this index is complete and small enough. If so, it is updated."""
         remove(self._directory / UNFINISHED)
         for file in self._kept():
             # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
@@ -365,7 +373,7 @@ class Automatic(HelperThread):
             if self._backups.files_lost:
                 continue
             if polls and clock() >= self._not_before and self._backups.has_data and self._due():
-                self._take()
+                self._take_or_put_off()
             elif clock() >= self._no_extra_before and self._wants_extra():
                 self._take(extra=True)
 
@@ -386,6 +394,18 @@ class Automatic(HelperThread):
         except OSError:
             return False
         return self._backups.revision != kept[-1].revision and not 0 <= age < EVERY
+
+    def _take_or_put_off(self) -> None:
+        """Take the regular snapshot that is due, unless rule 5 applies."""
+        if regular := [file for file in self._own if EXTRA not in file.name]:
+            last = regular[-1]
+            with suppress(OSError):  # a snapshot that can't be examined is replaced
+                found = (self._home / last.name).stat()
+                may_wait = found.st_size >= LARGE_BYTES and 0 <= time.time() - found.st_mtime < LONGEST
+                if may_wait and self.save_history_instead(last.index, found.st_size * HISTORY_SHARE):
+                    self._not_before = clock() + EVERY
+                    return
+        self._take()
 
     def _take(self, write: Callable[[Path, Path], Snapshot] | None = None, *, extra: bool = False) -> None:
         unfinished = self._directory / UNFINISHED

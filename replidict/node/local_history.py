@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from operator import attrgetter
 from pathlib import Path
 
@@ -70,6 +71,7 @@ class LocalHistory:
         self._writer = Workers(f"{OWN_THREADS}history", 1)
         self._mark: CommitMark | None = None
         self._written = 0  # the index up to which the history no longer needs the Raft log
+        self._wanted = 0  # the entries up to this index are due, however few they are
         self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
         self._has_failed = False  # until a segment was written with room to spare
         if not self._is_on:
@@ -112,6 +114,7 @@ class LocalHistory:
         self._advance(max(self._written, self._store.log.start.index))
         if self._lacks_snapshot():
             self._automatic.take_before_start()
+        self._automatic.save_history_instead = self._save_instead_of_snapshot
         self._store.on_compact = self._write_if_due
         self._node.after_snapshot = self._continue_after_snapshot
 
@@ -171,6 +174,8 @@ class LocalHistory:
     def _is_due(self) -> bool:
         log, written = self._store.log, max(self._written, self._store.log.start.index)
         behind = self._node.engine.state.last_applied - written
+        if written < self._wanted:
+            return True
         return behind >= self._due_entries or (behind > 0 and log.bytes_after(written) >= SEGMENT_BYTES)
 
     def _write_if_due(self) -> None:
@@ -256,13 +261,27 @@ class LocalHistory:
         newest = max(self._automatic.indexes, default=0)
         if newest < self._intact_from <= self._node.engine.state.last_applied:
             return True
+        return self._bytes_after(newest) >= LIMIT // 2
+
+    def _bytes_after(self, index: int) -> float:
+        """Return the size of the segments that lead from this index to the Raft log, or infinity if there is a gap."""
         reached, size = self._store.log.start.index, 0
         for file, file_size in reversed(self._segments.copy()):
-            if file.last > newest:
+            if file.last > index:
                 size += file_size
             if file.last >= reached:
                 reached = min(reached, file.first - 1)
-        return reached > newest or size >= LIMIT // 2
+        return inf if reached > index else size
+
+    def _save_instead_of_snapshot(self, index: int, most_bytes: float) -> bool:
+        """If an intact history of less than `most_bytes` follows the snapshot at `index`, have the latest entries
+        written to a segment, and return True."""
+        if self._has_failed or index < self._intact_from or self._bytes_after(index) >= most_bytes:
+            return False
+        self._wanted = self._node.engine.state.last_applied
+        with suppress(ReplidictError):  # the node has stopped
+            self._node.call(self._write_if_due)
+        return True
 
     def _drop(self, wanted: int) -> int:
         """Delete the oldest segments until `wanted` bytes are freed. Returns how many bytes were freed."""

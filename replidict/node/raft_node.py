@@ -400,6 +400,7 @@ class RaftNode(DictCopy, EngineListener):
         if self.store.table.due:
             self.store.update_table()
             self._limit_keeper.fit_memory(size_of(self.machine))  # much may be written between two full steps
+            self._timers_due = min(self._timers_due, self.shrinker.next_deadline())  # a merge may have become due
         if is_full:
             self._do_upkeep()
         elif self.store.table.leftover:

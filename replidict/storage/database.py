@@ -23,7 +23,7 @@ from typing_extensions import override
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sync
-from replidict.storage import atomic_files, ballast, disk_space, high_water_mark, schema
+from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
@@ -99,8 +99,9 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnecti
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
     with refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
         free, reserve = disk_space.reserve_of(file.parent)
-        if free - ballast.size(file.parent) < reserve:
-            ballast.release(file.parent)  # even reading needs room for SQLite's index; `Store` takes back the rest
+        if free - disk_space.ballast_size(file.parent) < reserve:
+            # Even reading needs room for SQLite's index. `Store` takes back the rest.
+            disk_space.release_ballast(file.parent)
         if wal_of(file).exists():
             reader = until_emptied.enter_context(_keeping_wal(file))
             check_format(schema.format_of(reader), file)  # the log may contain a later format than the database

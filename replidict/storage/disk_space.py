@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 
-from replidict.storage import ballast
+from replidict.runtime.operating_system import BINARY, allocate
 from replidict.storage.damage import is_io_error
 
 RESERVE = 8 * 1024 * 1024
 """The disk space that a node reserves for starting up, deleting keys and compacting the log, in bytes. Values may not
-use this space. On small disks, the reserve is capped at an eighth of the disk's size. The `ballast` keeps other
+use this space. On small disks, the reserve is capped at an eighth of the disk's size. The ballast keeps other
 programs from using it."""
 
 MEASURE_EVERY = 1024 * 1024
@@ -103,12 +104,12 @@ class DiskSpace:
         """Take back the ballast's space, as far as it is free."""
         self._is_released = False
         if self._file is not None:
-            ballast.hold(self._file.parent, self._ballast_bytes)
+            resize_ballast(self._file.parent, self._ballast_bytes)
 
     def _release_ballast(self) -> None:
         if self._file is not None and not self._is_released:
             self._is_released = True
-            ballast.release(self._file.parent)
+            release_ballast(self._file.parent)
 
     def _adjust_ballast(self, file: Path, promised: int) -> None:
         """Resize the ballast, and find out whether writes need it."""
@@ -116,7 +117,7 @@ class DiskSpace:
         size = self._db.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchone()[0]
         promised += max(size - file.stat().st_size, 0)  # values that are only in the write-ahead log
         self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
-        held = ballast.hold(file.parent, self._ballast_bytes)
+        held = resize_ballast(file.parent, self._ballast_bytes)
         self.nearly_full = free - held < reserve + held
 
 
@@ -163,7 +164,7 @@ def reserve_of(directory: Path) -> tuple[int, int]:
     """Return the free space on a directory's disk and the size of the node's reserve on that disk, both in bytes.
     The directory's ballast counts as free. Raises `OSError`."""
     disk = shutil.disk_usage(directory)
-    return disk.free + ballast.size(directory), min(RESERVE, disk.total // 8)
+    return disk.free + ballast_size(directory), min(RESERVE, disk.total // 8)
 
 
 def spare_reserve(directory: Path, needed: int = 0) -> None:
@@ -207,3 +208,65 @@ def used_bytes(db: sqlite3.Connection, name: str = "main") -> int:
     """Return how many bytes of a database are in use."""
     pages, free, size = count_pages(db, name)
     return (pages - free) * size
+
+
+# -- ballast ----------------------------------------------------------------------------------------------------------
+#
+# The ballast file, which holds a node's reserve of disk space so that other programs can't take it.
+#
+# A program that writes at the very moment of a release can still take the space. The node then stops with a
+# `StorageError`, and has lost nothing that it acknowledged.
+#
+# Rules:
+#
+# 1. The file has no content. Its space counts as free for the node (see `reserve_of`).
+# 2. It is only as large as the node may need. Deleting never changes more pages than the database has, so a small dict
+#    has a small ballast. The space is allocated, not written, where the system can do that.
+# 3. On a full disk, the node releases the ballast just before a write, and takes back what is left right afterwards. A
+#    program that keeps writing would otherwise use up the space.
+# 4. Errors are ignored: without a ballast, a node still works for as long as the disk has room.
+
+
+BALLAST = "ballast"
+
+BALLAST_STEP = 1024 * 1024
+"""The smallest ballast, and the unit in which it grows, in bytes."""
+
+BLOCK = 4096
+
+
+def ballast_size(directory: Path) -> int:
+    """Return how many bytes the ballast in this directory holds. A copy of the file may be sparse, and hold none."""
+    try:
+        found = (directory / BALLAST).stat()
+    except OSError:
+        return 0
+    return min(found.st_size, 512 * getattr(found, "st_blocks", found.st_size))
+
+
+def resize_ballast(directory: Path, wanted: int) -> int:
+    """Make the ballast hold about `wanted` bytes, or as many as the disk has. Returns how many it holds."""
+    wanted += -wanted % BALLAST_STEP
+    held = ballast_size(directory)
+    if wanted <= held <= 2 * wanted:
+        return held
+    with suppress(OSError):
+        descriptor = os.open(directory / BALLAST, os.O_RDWR | os.O_CREAT | BINARY, 0o600)
+        try:
+            os.ftruncate(descriptor, min(held, wanted))
+            # Other programs take whatever is left. But the file system may need a few blocks for its own records.
+            available = held + shutil.disk_usage(directory).free
+            for left in range(0, 5 * BLOCK, BLOCK):
+                with suppress(OSError):
+                    if (possible := min(wanted, available - left)) > held:
+                        allocate(descriptor, possible)
+                    break
+        finally:
+            os.close(descriptor)
+    return ballast_size(directory)
+
+
+def release_ballast(directory: Path) -> None:
+    """Give the ballast's space back to the disk."""
+    with suppress(OSError):
+        os.truncate(directory / BALLAST, 0)

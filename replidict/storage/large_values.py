@@ -29,7 +29,7 @@ def state_rows(file_format: int, database: str = "main") -> str:
     if not has_large(file_format):
         return f"SELECT s.position AS position, key, value, revision, crc FROM {table}"
     return (
-        "SELECT s.position AS position, key, coalesce(l.value, s.value), revision, crc "
+        "SELECT s.position AS position, key, coalesce(l.value, s.value) AS value, revision, crc "
         f"FROM {table} LEFT JOIN {database}.large_state AS r ON r.position = s.position "
         f"LEFT JOIN {database}.large_value AS l ON l.id = r.id"
     )

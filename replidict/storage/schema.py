@@ -32,6 +32,9 @@ from replidict.version import LEVEL
 
 APPLICATION_ID = 0x7265706C  # "repl"
 
+PAGE_ROWS = 32
+"""Roughly how many rows of the table `state` fit on one page, if a row takes 100 bytes."""
+
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster and the node to which a file belongs."""
@@ -221,8 +224,8 @@ def state_crc(position: int, key: bytes, value: bytes, revision: int) -> int:
     return crc32(value, crc32(_THREE_NUMBERS(position, revision, len(key)) + key))
 
 
-def session_crc(number: int, data: bytes) -> int:
-    """Checksum of a row of `session`."""
+def numbered_row_crc(number: int, data: bytes) -> int:
+    """Checksum of a row of `session`, or of `journal`."""
     return crc32(data, crc32(_NUMBER(number)))
 
 
@@ -261,10 +264,12 @@ METADATA: dict[str, Any] = {
     "recovered": Recovered,
     "promises": Promises,
     "joined_at": int,
+    "journal": tuple[int, int],
 }
 """The rows that `fact` may have, and their types. Only a backup has an `origin`, and only the founder of a recovered
 cluster has `recovered` (see `offline`). Only a node that is not a member yet has `promises`. Only a node that has
-joined a running cluster has `joined_at`, the index of a configuration that includes it."""
+joined a running cluster has `joined_at`, the index of a configuration that includes it. Only a node that has used its
+journal has `journal`, the numbers of the first record and of the next one."""
 
 
 def metadata_rows(db: sqlite3.Connection, database: str = "main") -> Generator[tuple[str, bytes]]:
@@ -343,6 +348,7 @@ def _number_of_now() -> int:
 # 3. Adding 1 to an even format number gives the same format plus the tables for large values. From level 2 on, a
 #    node's own file is upgraded to this format when the first large value is written. Snapshots never have these
 #    tables.
+# 4. From level 7 on, a node's own file gets the table `journal` when it first needs it. Its format stays the same.
 
 
 FIRST = 1

@@ -46,7 +46,7 @@ from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
-from replidict.storage import schema
+from replidict.storage import journal, schema
 from replidict.storage.damage import damage_advice
 from replidict.storage.directory import leave_note
 from replidict.storage.disk_space import Forecast
@@ -94,7 +94,15 @@ class Scrubber:
         """The time at which the most recent pass ended, on the node's clock. None before the first one has ended."""
         self._store, self._machine, self._directory, self._rate, self._clock = store, machine, directory, rate, clock
         self._db: sqlite3.Connection | None = None
-        self._parts = (self._files, self._metadata, self._log, self._state, self._sessions, self._system_rows)
+        self._parts = (
+            self._files,
+            self._metadata,
+            self._log,
+            self._journal,
+            self._state,
+            self._sessions,
+            self._system_rows,
+        )
         self.on_pass: Callable[[], None] = lambda: None
         """Called at the end of each pass."""
         self._size = 0  # bytes read in this piece
@@ -254,11 +262,19 @@ class Scrubber:
         self._after = after
         return all_read
 
+    def _journal(self, db: sqlite3.Connection) -> bool:
+        """Check the records. The tables are then read with the node's copy of their content."""
+        if not self._store.journal.rows:
+            return True
+        self._bound = self._bound or self._store.journal.end
+        rows, all_read = self._take(journal.records(db, after=self._after or 0))
+        return self._counted(rows, all_read, None, "record") or self._after >= self._bound
+
     def _state(self, db: sqlite3.Connection) -> bool:
         applied, items = self._store.applied, self._machine.items
         self._bound = self._bound or applied.next_position
         removed: set[int] | None = None
-        rows, all_read = self._take(key_rows(db, self._after or 0))
+        rows, all_read = self._take(key_rows(db, self._store.journal.overwrites, self._after or 0))
         for position, key, value, revision in rows:
             try:
                 item = items.get(canonical_key(key))
@@ -298,7 +314,7 @@ class Scrubber:
 
     def _system_rows(self, db: sqlite3.Connection) -> bool:
         system_rows, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
-        rows, all_read = self._take(read_system_rows(db, self._after or ""))
+        rows, all_read = self._take(read_system_rows(db, self._store.journal.overwrites, self._after or ""))
         for name, data in rows:
             if name not in changed and system_rows.get(name) != data:
                 self._differs(f"the row {name!r} of `kept`")
@@ -329,14 +345,19 @@ LEFTOVER = 0.002, 0.25
 LEFTOVER_WHEN_FULL = 0.002, 0.75
 """Replaces `LEFTOVER` while the disk is full, because writes wait for the space."""
 
+MERGE_SHARE = 0.4
+"""The maximum fraction of the thread's time that is spent on merging the journal."""
+
 
 class Shrinker:
-    """Deletes leftover rows, and removes free pages from a node's file. Only the node's thread uses this class."""
+    """Deletes leftover rows, merges the journal, and removes free pages from a node's file. Only the node's thread uses
+    this class."""
 
     def __init__(self, store: Store, clock: Callable[[], float]) -> None:
         self._store, self._clock = store, clock
         self._due = clock() + SHRINK_EVERY
         self._check_at = self._due
+        self._merge_at = clock()  # the earliest time for the next step of a merge
         self._free = deque([0], maxlen=SHRINK_CHECKS)  # how many pages were free at each of the most recent checks
         self._surplus = 0  # how many pages to remove
         self._overdue_at = self._due + OVERDUE_AFTER
@@ -347,10 +368,18 @@ class Shrinker:
 
     def next_deadline(self) -> float:
         """Return the time at which the next step is due, on the node's clock."""
-        return self._clock() if self._store.table.leftover and not self._deleting else self._due
+        due = self._clock() if self._store.table.leftover and not self._deleting else self._due
+        return min(due, self._merge_at) if self._store.journal.merge_due else due
 
     def step(self) -> None:
-        """If a step is due, count the free pages, or remove some rows or pages. Raises `StorageError` if that fails."""
+        """Do the steps that are due. Raises `StorageError` if that fails."""
+        self._shrink()
+        if self._store.journal.merge_due and (now := self._clock()) >= self._merge_at:
+            had_room = self._store.merge_journal(journal.MERGE_ROWS)
+            self._merge_at = now + (self._clock() - now) / MERGE_SHARE if had_room else self._check_at
+
+    def _shrink(self) -> None:
+        """If a step is due, count the free pages, or remove some rows or pages."""
         now = self._clock()
         if now < self._due and (self._deleting or not self._store.table.leftover):
             return

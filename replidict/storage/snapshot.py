@@ -30,6 +30,7 @@ from replidict.storage.atomic_files import remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import path_of
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
+from replidict.storage.journal import merged_queries, read_journal
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
 from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
@@ -102,7 +103,7 @@ def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
         look_up()
         copy(source_uri, target, look_up=look_up)
         return check(target) if checked else describe(target)
-    except (StorageError, *FAILURES) as error:
+    except (StorageError, Damage, *FAILURES) as error:
         remove(target)
         if isinstance(error, StorageError) or is_damage(error):
             check_source(source_uri)
@@ -125,10 +126,11 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
     """Copy the state from a node's file to the new file `target`, which is neither synced nor checked. If `target`
     exists, it is replaced.
 
-    Can be called from any thread. If it fails, it raises one of `FAILURES`.
+    Can be called from any thread. If it fails, it raises `Damage` or one of `FAILURES`.
     """
     with atomic_files.new_database(target) as db:
         db.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
+        db.execute("PRAGMA temp_store = MEMORY")
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read
         number = format_of(db, "source")
@@ -144,10 +146,11 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
         average = disk_space.used_bytes(db, "source") // (
             1 + db.execute("SELECT count(*) FROM source.state").fetchone()[0]
         )
+        queries = {table: f"SELECT * FROM source.{table}" for table in tables}
+        if has_large(number):
+            queries["state"] = state_rows(number, "source")
         with _looking_up(db, look_up, STEPS_A_ROW * max(1, min(1000, COPY_BYTES // average))):
-            for table in tables:
-                whole = has_large(number) and table == "state"
-                rows = state_rows(number, "source") if whole else f"SELECT * FROM source.{table}"
+            for table, rows in merged_queries(db, "source", queries).items():
                 db.execute(f"INSERT INTO {table} {rows}")
             msgspec.structs.replace(unfinished(db, "source"), values=[]).write(db)
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
@@ -247,14 +250,15 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
     keys = hashes = 0
-    for keys, row in enumerate(reported(key_rows(db), applied.rows, progress), 1):
+    journal = read_journal(db)
+    for keys, row in enumerate(reported(key_rows(db, journal), applied.rows, progress), 1):
         if applied.digest:
             hashes += digest.row_hash(*row)
         if keys % CHECK_ROWS == 0:
             look_up()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
-    system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db)]
+    system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db, journal)]
     hashes += sum(sessions) + sum(system_rows)
     made = digest.digest_of(hashes, applied.revision, applied.next_position)
     compare(applied, keys, len(sessions), len(system_rows), made)
@@ -339,7 +343,7 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
 
 def _stop_draining(db: sqlite3.Connection) -> None:
     """Make the quotas that are draining refuse writes instead (rule 6)."""
-    for account in accounts_in(dict(read_system_rows(db))):
+    for account in accounts_in(dict(read_system_rows(db, read_journal(db)))):
         if account.row.is_draining:
             account.row.is_draining = account.row.evict = False
             schema.put_system_rows(db, {QUOTA_ROW + account.prefix: msgspec.msgpack.encode(account.row)})
@@ -353,7 +357,7 @@ def _stop_draining(db: sqlite3.Connection) -> None:
 def _skip_numbers(db: sqlite3.Connection) -> int:
     """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns the new number of
     rows in `kept`."""
-    system_rows = dict(read_system_rows(db))
+    system_rows = dict(read_system_rows(db, read_journal(db)))
     token = msgspec.msgpack.decode(system_rows["token"], type=int) if "token" in system_rows else 0
     changed = {"token": msgspec.msgpack.encode(schema.later_number(token))}
     for name, data in system_rows.items():

@@ -7,7 +7,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from operator import attrgetter
 from typing import Any
 
@@ -21,8 +21,18 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
+from replidict.storage.journal import Journal, Overwrites, is_short_overwrite, read_journal
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
-from replidict.storage.schema import Damage, FileFormat, checked, named_row_crc, put, session_crc, state_crc
+from replidict.storage.schema import (
+    PAGE_ROWS,
+    Damage,
+    FileFormat,
+    checked,
+    named_row_crc,
+    numbered_row_crc,
+    put,
+    state_crc,
+)
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #
@@ -129,12 +139,13 @@ def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
 #    up with the entries that are applied.
 # 4. A short command can remove many keys, and one step must record all their rows. That step is deferred until a few
 #    more entries have been applied, so that no write has to wait for both the command and the step.
+# 5. In a large dict, a step gives most overwritten rows to the `journal`, which counts as a part of the tables.
 
 
 GATHER_ENTRIES = 256
 GATHER_ROWS = 2_000
 GATHER_ROWS_AGAIN = 16_000
-GATHER_BYTES = 16 * 1024 * 1024
+GATHER_BYTES = 4 * 1024 * 1024
 """A step is due when the buffer reaches `GATHER_ENTRIES` batches of entries, `GATHER_ROWS` changed rows or
 `GATHER_BYTES` bytes. Large values are counted separately, because a step does not write them again.
 
@@ -145,9 +156,6 @@ to `GATHER_ROWS_AGAIN` if the table has at most `GATHER_ROWS` rows and the buffe
 STEP_PAGES = 64
 """A small step changes about this many pages of the table. In a large dict, the keys that change are mostly on
 different pages, so a small step has few rows."""
-
-PAGE_ROWS = 32
-"""Roughly how many rows of the table `state` fit on one page, if a row takes 100 bytes."""
 
 STEP_BYTES = 256 * 1024
 """The approximate size of a small step, in bytes."""
@@ -175,6 +183,7 @@ class StateTable:
         self._db = connection
         self._format = file_format
         self._large = large
+        self.journal = Journal(connection, file_format)
         self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
         self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
         self._enough = GATHER_ROWS
@@ -234,6 +243,7 @@ class StateTable:
         self.due = False
         self.leftover = Edits()
         self.record_edits()
+        self.journal.clear()
 
     @property
     def behind(self) -> bool:
@@ -297,6 +307,7 @@ class StateTable:
         """Return how many elements of `_gathered` a step in a large table takes, and how many pages that changes."""
         pages: set[int] = set()
         count = rows = size = 0
+        has_journal = self.journal.takes_rows
         for _, changes, more_rows in self._gathered:
             fits = len(pages) < STEP_PAGES and size + changes.bytes <= STEP_BYTES
             is_enough = not fits and rows >= least_rows and size >= least_bytes
@@ -305,7 +316,7 @@ class StateTable:
             count += 1
             rows += more_rows
             size += changes.bytes
-            pages |= _pages(changes)
+            pages |= _pages(changes, has_journal)
         return count, len(pages)
 
     def _write(self, changes: Changes) -> None:
@@ -318,6 +329,8 @@ class StateTable:
         removed.sort()
         for position in last.keys() & paced(removed):
             del last[position]
+        system_rows = {name: data for name, data in changes.system_rows.items() if data is not None}
+        self.journal.take(last, system_rows, self._large.referring)
         puts: list[StateRow] = [
             # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
             (at, bytearray(key := row.key), bytearray(value), row.revision, state_crc(at, key, value, row.revision))
@@ -354,8 +367,8 @@ class StateTable:
         put(db, *schema.PUT_STATE, puts)
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
-        put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
-        schema.put_system_rows(db, {name: data for name, data in changes.system_rows.items() if data is not None})
+        put(db, *schema.PUT_SESSION, [(n, data, schema.numbered_row_crc(n, data)) for n, data in sessions])
+        schema.put_system_rows(db, system_rows)
 
     def record_edits(self, *, compress: bool = True) -> None:
         """Store `unfinished` and `leftover` in the metadata `unfinished`, or delete that row if both are empty."""
@@ -369,9 +382,10 @@ class StateTable:
             self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
 
 
-def _pages(changes: Changes) -> set[int]:
+def _pages(changes: Changes, has_journal: bool) -> set[int]:
     """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many."""
-    rows: Iterable[KeyChange | Item] = chain(changes.rows, changes.deleted)
+    direct = filterfalse(is_short_overwrite, paced(changes.rows)) if has_journal else changes.rows
+    rows: Iterable[KeyChange | Item] = chain(direct, changes.deleted)
     return {row.position // PAGE_ROWS for row in islice(rows, STEP_PAGES * PAGE_ROWS)}
 
 
@@ -386,17 +400,21 @@ def load_state(
     progress: Progress = no_progress,
     make_item: MakeItem = Item,
     replaces: StateMachine | None = None,
+    journal: Overwrites | None = None,
 ) -> LoadedState:
     """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match
-    `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
+    `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables. Pass the content of the
+    `journal` if it has been read already."""
+    if journal is None:
+        journal = read_journal(db)
     try:
         state = LoadedState(
-            reported(key_rows(db), applied.rows, progress),
+            reported(key_rows(db, journal), applied.rows, progress),
             session_rows(db),
             index=applied.index,
             revision=applied.revision,
             next_position=applied.next_position,
-            system_rows=read_system_rows(db),
+            system_rows=read_system_rows(db, journal),
             make_item=make_item,
             replaces=replaces,
         )
@@ -421,12 +439,13 @@ def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int,
         )
 
 
-def key_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, bytes, bytes, int]]:
+def key_rows(db: sqlite3.Connection, journal: Overwrites, after: int = 0) -> Generator[tuple[int, bytes, bytes, int]]:
     """Yield the position, key, value and revision of each key, in order. `after` is the position after which to begin.
     Like the functions below, this raises `Damage` if a checksum is wrong."""
     select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
     edits, rows = unfinished(db), db.execute(select, (after,))
-    return checked(_edited(rows, edits) if edits else rows, state_crc, "state row {}")
+    stored = checked(_edited(rows, edits) if edits else rows, state_crc, "state row {}")
+    return journal.over_keys(stored) if journal else stored
 
 
 def _edited(rows: sqlite3.Cursor, edits: Edits) -> Generator[tuple[Any, ...]]:
@@ -440,15 +459,16 @@ def _edited(rows: sqlite3.Cursor, edits: Edits) -> Generator[tuple[Any, ...]]:
 def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, Session]]:
     """Yield the number of each session, and the session itself, in order."""
     select = "SELECT number, data, crc FROM session WHERE number > ? ORDER BY number"
-    for number, data in checked(db.execute(select, (after,)), session_crc, "session {}"):
+    for number, data in checked(db.execute(select, (after,)), numbered_row_crc, "session {}"):
         yield number, msgspec.msgpack.decode(data, type=Session)
 
 
-def read_system_rows(db: sqlite3.Connection, after: str = "") -> Generator[tuple[str, bytes]]:
+def read_system_rows(db: sqlite3.Connection, journal: Overwrites, after: str = "") -> Generator[tuple[str, bytes]]:
     """Yield the name and the content of each row of `kept`, in order. Yields nothing if the file has format 1, which
     has no such table."""
     if schema.has_system_rows(schema.format_of(db)):
         select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
         removed = set(unfinished(db).names)
         with closing(checked(db.execute(select, (after,)), named_row_crc, "the row {!r} of `kept`")) as rows:
-            yield from (row for row in rows if row[0] not in removed)
+            stored = (row for row in rows if row[0] not in removed)
+            yield from journal.over_system_rows(stored) if journal else stored

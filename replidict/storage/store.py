@@ -58,6 +58,9 @@ CHECKPOINT_PAGES = 128
 """Checkpoint early once this many pages of a large state table have changed. These pages are scattered across the file,
 so waiting for a full write-ahead log would make the checkpoint block writes for a long time."""
 
+FLUSH_ROWS = 5_000
+"""How many keys of the journal `flush` merges in one transaction."""
+
 
 class Store:
     """Reads and writes everything that a node stores, through one SQLite connection. Only the node's thread uses this
@@ -112,7 +115,8 @@ class Store:
             self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
             self.format = FileFormat(connection)
             metadata = schema.read_metadata(schema.metadata_rows(connection))
-            if missing := schema.METADATA.keys() - {"origin", "recovered", "promises", "joined_at"} - metadata.keys():
+            optional = {"origin", "recovered", "promises", "joined_at", "journal"}
+            if missing := schema.METADATA.keys() - optional - metadata.keys():
                 raise self.broken(f"it lacks the facts {sorted(missing)}")
             self.identity: schema.Identity = metadata["identity"]
             self._vote: schema.Vote = metadata["vote"]
@@ -134,6 +138,9 @@ class Store:
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
         self.table.fits = self.space.fits
+        self.journal = self.table.journal
+        self.journal.keys = self.applied.rows
+        self.journal.disk_is_tight = lambda: self.space.nearly_full
         self.record = self.table.gather
         """Call this each time entries have been applied, with the term of the last one and the changes that they made.
         If one of the entries is a configuration, also call `set_members`."""
@@ -170,7 +177,8 @@ class Store:
     def load_into(self, machine: StateMachine) -> None:
         """Load the state from the tables into the state machine. Raises `StorageError`."""
         with self.errors("read"):
-            machine.load(load_state(self._db, self.applied))
+            self.journal.load()
+            machine.load(load_state(self._db, self.applied, journal=self.journal.overwrites))
 
     # -- what is to be written --------------------------------------------------------------------------------------
 
@@ -379,10 +387,25 @@ class Store:
                     self._fail("write its mark", error)
 
     def flush(self) -> None:
-        """Bring the state table up to date, and delete its leftover rows. Raises `StorageError`."""
+        """Bring the state table up to date, delete its leftover rows, and merge the journal if the disk has room.
+        Raises `StorageError`."""
         self.write_changes()
         while self.table.leftover:
             self.delete_leftover(until=lambda: False)
+        while self.journal.rows and self.merge_journal(FLUSH_ROWS):
+            keep_alive()
+
+    def merge_journal(self, most_rows: int) -> bool:
+        """Do one step of merging the journal, which must not be empty. Returns False if the disk has no room for that.
+        Raises `StorageError`."""
+        most_rows = int(min(most_rows, self.measure() / (ROW_PAGES * self._page_bytes)))
+        if most_rows <= 0:
+            return False
+        with self._write(), self._transaction():
+            self.table.pages_changed += self.journal.merge_step(most_rows)
+        if self.table.pages_changed >= CHECKPOINT_PAGES or self.space.nearly_full:
+            self.checkpoint()
+        return True
 
     def write_changes(self) -> None:
         """Write all buffered changes to the state table. Raises `StorageError`."""
@@ -603,7 +626,7 @@ class Store:
         self._put_metadata(log_start=self.log.start)
 
     def _move_on(self, applied: schema.Applied) -> None:
-        self.applied = applied
+        self.applied, self.journal.keys = applied, applied.rows
         self._put_metadata(applied=applied)
 
     def _put_metadata(self, **metadata: object) -> None:
@@ -680,6 +703,7 @@ class Store:
             with self._transaction():
                 self.applied = applied = self._copy_snapshot()
                 self.table.clear()
+                self.journal.keys = applied.rows
             self._db.execute("DETACH snapshot")
             self.large.clear()
             self.term_pending = False

@@ -32,6 +32,7 @@ from replidict import (
 from replidict.api.transact import LOSSES
 from replidict.machine.access.rights import lock_of
 from replidict.machine.key_map import items_of
+from replidict.machine.outcomes import in_columns
 from replidict.machine.state_machine import StateMachine
 from replidict.operations.read_set import ReadSet
 from replidict.testing import Cluster
@@ -172,7 +173,7 @@ def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypat
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
 
     def install(keep: int, revision: int) -> None:
-        machine._load_keys(items_of(rows[:keep]), revision, machine.next_position)
+        machine._load_keys(items_of(in_columns(rows[:keep])), revision, machine.next_position)
 
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["b"] == 2

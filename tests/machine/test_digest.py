@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from replidict.machine import digest
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.digest import StateDigest, digest_of
-from replidict.machine.outcomes import Item, Session
+from replidict.machine.outcomes import Item, Session, in_columns
 from replidict.machine.state_machine import StateMachine
 from tests.support.state_machine import do, histories, opened, reloaded, replay
 from tests.support.storage import put
@@ -66,7 +66,7 @@ def digest_with(
     counters: tuple[int, int] = (7, 4),
 ) -> bytes:
     state, rows = StateDigest(sessions), [(item.position, item.key, item.value, item.revision) for item in items]
-    assert [*state.add_keys(rows)] == rows
+    assert [*state.add_keys(in_columns(rows))] == [*in_columns(rows)]
     assert dict(state.add_system_rows(system_rows.items())) == system_rows
     return digest_of(state.settle(), *counters)
 

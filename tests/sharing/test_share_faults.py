@@ -28,7 +28,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink
 from replidict.server.feeds import copy_feed
-from replidict.storage import ballast, disk_space
+from replidict.storage import disk_space
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
@@ -106,7 +106,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
     path = tmp_path / "d"
 
     def small_disk(_: Path) -> tuple[int, int]:
-        free = 30 * 2**20 - sum(each.stat().st_size for each in path.iterdir() if each.name != ballast.NAME)
+        free = 30 * 2**20 - sum(each.stat().st_size for each in path.iterdir() if each.name != disk_space.BALLAST)
         least.append(free)
         return free, 4 * 2**20
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from replidict import DiskFull, Options, ReplicatedDict
-from replidict.storage import ballast, state_table
+from replidict.storage import disk_space, state_table
 from replidict.storage.disk_space import RESERVE
 from replidict.storage.state_table import PIECE_ROWS, Edits
 from tests.support.clusters import standing_still, wait_until
@@ -34,13 +34,13 @@ def fill_between_writes(disk, d):
 def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
     """A small dict costs little, and a ballast that was deleted or copied as a sparse file is allocated again."""
     with ReplicatedDict(tmp_path) as d:
-        assert ballast.size(tmp_path) == ballast.STEP
+        assert disk_space.ballast_size(tmp_path) == disk_space.BALLAST_STEP
         d.update({number: bytes(100_000) for number in range(60)})
-    (tmp_path / ballast.NAME).unlink()
-    with (tmp_path / ballast.NAME).open("wb") as sparse:
+    (tmp_path / disk_space.BALLAST).unlink()
+    with (tmp_path / disk_space.BALLAST).open("wb") as sparse:
         sparse.truncate(RESERVE)
     with ReplicatedDict(tmp_path):
-        assert ballast.size(tmp_path) == RESERVE
+        assert disk_space.ballast_size(tmp_path) == RESERVE
 
 
 @needs_root
@@ -48,10 +48,10 @@ def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
     """Otherwise each write on a full disk would cost some of it."""
     disk = tmp_path / "disk"
     with small_disk(disk, "4m"):
-        ballast.hold(disk, ballast.STEP)
+        disk_space.resize_ballast(disk, disk_space.BALLAST_STEP)
         fill(disk)
-        ballast.release(disk)
-        assert ballast.hold(disk, 2 * ballast.STEP) == ballast.STEP
+        disk_space.release_ballast(disk)
+        assert disk_space.resize_ballast(disk, 2 * disk_space.BALLAST_STEP) == disk_space.BALLAST_STEP
 
 
 @needs_root

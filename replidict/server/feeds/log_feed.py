@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain
+from operator import itemgetter
 
 import msgspec
 from typing_extensions import override
 
+from replidict.machine.outcomes import Item
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import in_parts
@@ -136,21 +138,31 @@ class LogFeed(Feed):
         machine, applied = self._node.machine, self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
-        rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
-        self._state_steps = self._send_state(header, machine.system_rows.pairs(), rows)
+        items = map(itemgetter(1), machine.pairs())
+        self._state_steps = self._send_state(header, machine.system_rows.pairs(), items)
         self.sent = self._feeds.catching_up[self] = applied
         self.state_bytes = 0
 
     def _send_state(
-        self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]], rows: Iterator[msg.Row]
+        self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]], items: Iterator[Item]
     ) -> Iterator[bool]:
         """Send a state, and yield True after each chunk of work (rule 2)."""
         yield from self._send_header(header, system_rows)
-        for part in in_parts(rows, _size_of, CHUNK_BYTES):
-            self.state_bytes += sum(map(_size_of, part))
+        while part := self._next_rows(items):
             self._connection.send(msg.encode(msg.Rows(part, last=False)))
             yield True
         self._connection.send(msg.encode(msg.Rows([], last=True)))
+
+    def _next_rows(self, items: Iterator[Item]) -> list[msg.Row]:
+        """Take the rows for one message, and add their size to `state_bytes`."""
+        rows, size = [], 0
+        for item in items:
+            key, value = item.key, item.value
+            rows.append((item.position, key, value, item.revision))
+            if (size := size + ROW_BYTES + len(key) + len(value)) >= CHUNK_BYTES:
+                break
+        self.state_bytes += size
+        return rows
 
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
         """Send the header with these rows. Each ttl has one, so they are encoded a chunk at a time."""
@@ -173,9 +185,3 @@ def too_old(release: Release) -> str:
         f"this program has release {release.version} of replidict, and the cluster has moved on to a later "
         "one, whose log it can't read: upgrade it, too, and restart it"
     )
-
-
-def _size_of(row: msg.Row) -> int:
-    """Return the approximate size of a row in a message, in bytes."""
-    _, key, value, _ = row
-    return ROW_BYTES + len(key) + len(value)

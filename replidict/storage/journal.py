@@ -1,0 +1,349 @@
+"""The journal, which collects the overwritten values and ttls of a large dict until they are merged into its rows.
+
+SQLite writes a whole page to change one row, and random keys of a large dict are all on different pages. So a step of
+the state table appends such changes to the table `journal`, as one record. When there are enough to change several rows
+on each page, they are merged into the rows, in order of position.
+
+Rules:
+
+1. The journal only overwrites. Rows are always added and deleted in their own tables, so counting and deleting them
+   doesn't involve the journal. Whatever it has for a deleted row is ignored.
+2. Any step may write to the rows instead. Of a key's row and the journal, the one with the higher revision is current.
+   The row of a deadline has no revision, so the step revokes the journal's version.
+3. Merging doesn't change what a reader sees, so it may stop anywhere, and begin again after a crash. Records are
+   deleted only after they have been merged, beginning with the oldest.
+4. Each record has a checksum, and the metadata `journal` says which records exist. So a lost record is noticed.
+5. Merging can make the tables grow, so it waits while the disk is full. The journal takes no more rows if the disk is
+   nearly full, or if it has reached twice the size at which a merge begins.
+6. Only a node's own file has a journal, and only from feature level 7 on. It is merged when the node is closed.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import deque
+from collections.abc import Callable, Container, Generator, Iterable
+from contextlib import closing
+from typing import NamedTuple
+
+import msgspec
+
+from replidict.machine.leases import DEADLINE_ROW
+from replidict.machine.outcomes import KeyChange
+from replidict.runtime.long_work import keep_alive, paced
+from replidict.storage import schema
+from replidict.storage.schema import PAGE_ROWS, Damage, FileFormat, checked, named_row_crc, put, state_crc
+
+JOURNAL_LEVEL = 7
+
+LARGE_KEYS = 10_000
+"""A dict with fewer keys doesn't use the journal."""
+
+VALUE_BYTES = 512
+"""Longer values are written to their rows. So few of them share a page that merging would save nothing."""
+
+DUE_SHARE, DUE_ROWS, DUE_BYTES = 0.25, 250_000, 32 * 1024 * 1024
+"""A merge begins when the records have rows for this share of the keys, or this many rows, or this many bytes."""
+
+MERGE_ROWS = 512
+"""A small step of a merge writes at most this many keys."""
+
+ROW_BYTES = 128
+"""The size of a row if `PAGE_ROWS` of them fill a page."""
+
+_CREATE = (
+    "CREATE TABLE IF NOT EXISTS journal(number INTEGER PRIMARY KEY, data BLOB NOT NULL, crc INTEGER NOT NULL) STRICT"
+)
+_MERGE_VALUES = (
+    "UPDATE state SET value = column2, revision = column3, crc = column4 FROM (VALUES",
+    ") WHERE position = column1 AND revision < column3",
+)
+_MERGE_DEADLINES = ("UPDATE kept SET data = column2, crc = column3 FROM (VALUES", ") WHERE name = column1")
+_ADD_DEADLINES = ("INSERT OR IGNORE INTO kept(name, data, crc) VALUES", "")
+
+
+class NewValue(msgspec.Struct, array_like=True, gc=False):
+    """The columns of a state row that change when its key is overwritten."""
+
+    value: bytes
+    revision: int
+    crc: int
+
+
+class Overwrites(msgspec.Struct, array_like=True):
+    """The content of one record, or of several, by the positions of the keys."""
+
+    values: dict[int, NewValue] = {}
+    deadlines: dict[int, bytes | None] = {}
+    """None revokes what earlier records have (rule 2)."""
+
+    def __len__(self) -> int:
+        return max(len(self.values), len(self.deadlines))
+
+    def absorb(self, later: Overwrites) -> None:
+        """Add the content of a later record."""
+        self.values |= later.values
+        self.deadlines |= later.deadlines
+
+    def over_keys(self, rows: Generator[tuple[int, bytes, bytes, int]]) -> Generator[tuple[int, bytes, bytes, int]]:
+        """Yield the current version of each row of `state`."""
+        with closing(rows):
+            for row in rows:
+                position, key, _, revision = row
+                new = self.values.get(position)
+                yield (position, key, new.value, new.revision) if new and new.revision > revision else row
+
+    def over_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Generator[tuple[str, bytes]]:
+        """Yield the current version of each row of `kept`."""
+        return ((name, self.deadlines.get(_position_in(name)) or data) for name, data in rows)
+
+    def value_rows(self, positions: Iterable[int]) -> list[tuple[int, bytearray, int, int]]:
+        """Return the position, value, revision and checksum of those keys that have a new value."""
+        return [(at, bytearray(new.value), new.revision, new.crc) for at in positions if (new := self.values.get(at))]
+
+    def deadline_rows(self, positions: Iterable[int]) -> list[tuple[str, bytearray, int]]:
+        """Return the rows of `kept` for those keys that have a new deadline."""
+        return [
+            (name := f"{DEADLINE_ROW}{at}", bytearray(data), named_row_crc(name, data))
+            for at in positions
+            if (data := self.deadlines.get(at))
+        ]
+
+
+_decode = msgspec.msgpack.Decoder(Overwrites).decode
+
+
+def _position_in(name: str) -> int:
+    """Return the position in the name of a deadline's row. For other rows, return 0, which no key has."""
+    return int(name.removeprefix(DEADLINE_ROW)) if name.startswith(DEADLINE_ROW) else 0
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+
+
+def records(db: sqlite3.Connection, database: str = "main", after: int = 0) -> Generator[tuple[int, bytes]]:
+    """Yield the number and the content of each record after the number `after`, in order. Raises `Damage` (rule 4)."""
+    first, end = schema.read_metadata(schema.metadata_rows(db, database)).get("journal", (0, 0))
+    expected = max(first, after + 1)
+    if db.execute(f"SELECT 1 FROM {database}.sqlite_schema WHERE name = 'journal'").fetchall():
+        found = db.execute(f"SELECT number, data, crc FROM {database}.journal WHERE number > ? ORDER BY 1", (after,))
+        with closing(checked(found, schema.numbered_row_crc, "journal record {}")) as rows:
+            for number, data in rows:
+                if not expected <= number < end:
+                    raise Damage(f"journal record {number} should not exist")
+                if number > expected:
+                    break
+                yield number, data
+                expected += 1
+    if expected < end:
+        raise Damage(f"journal record {expected} is missing")
+
+
+def read_journal(db: sqlite3.Connection) -> Overwrites:
+    """Return the content of a file's journal, which is empty if there is none. Raises `Damage`."""
+    overwrites = Overwrites()
+    for _, data in records(db):
+        overwrites.absorb(_decode(data))
+    return overwrites
+
+
+def merged_queries(db: sqlite3.Connection, database: str, queries: dict[str, str]) -> dict[str, str]:
+    """Given a query for the rows of each table, return queries for their current versions. Raises `Damage`.
+
+    This reads the journal into temporary tables, so that SQLite can copy a dict in one pass, and without the GIL.
+    """
+    db.execute("CREATE TEMP TABLE new_value(position INTEGER PRIMARY KEY, value, revision, crc)")
+    db.execute("CREATE TEMP TABLE new_deadline(name TEXT PRIMARY KEY, data, crc) WITHOUT ROWID")
+    record = None
+    with closing(records(db, database)) as found:
+        for _, data in found:
+            record = _decode(data)
+            revoked = [(f"{DEADLINE_ROW}{at}", None, None) for at, row in record.deadlines.items() if row is None]
+            put(db, "REPLACE INTO new_value VALUES", "", record.value_rows(record.values))
+            put(db, "REPLACE INTO new_deadline VALUES", "", [*record.deadline_rows(record.deadlines), *revoked])
+    if record is None:
+        return queries
+    return queries | {
+        "state": (
+            "SELECT s.position, key, ifnull(n.value, s.value), ifnull(n.revision, s.revision), ifnull(n.crc, s.crc) "
+            f"FROM ({queries['state']}) AS s "
+            "LEFT JOIN new_value AS n ON n.position = s.position AND n.revision > s.revision"
+        ),
+        "kept": (
+            "SELECT name, ifnull(n.data, k.data), ifnull(n.crc, k.crc) "
+            f"FROM ({queries['kept']}) AS k LEFT JOIN new_deadline AS n USING (name)"
+        ),
+    }
+
+
+# -- writing ----------------------------------------------------------------------------------------------------------
+
+
+def is_short_overwrite(row: KeyChange) -> bool:
+    """Whether the journal can take this change."""
+    return row.previous is not None and row.value is not None and len(row.value) <= VALUE_BYTES
+
+
+class _RecordSize(NamedTuple):
+    rows: int
+    bytes: int
+
+
+class _Merge(NamedTuple):
+    """A merge in progress."""
+
+    end: int
+    """It covers the records before this number."""
+    positions: list[int]
+    """The keys that it has yet to write, in descending order."""
+    later: Overwrites
+    """The content of the records from `end` on."""
+
+
+class Journal:
+    """The journal of a running node. Only the node's thread uses it, and it writes in the caller's transactions."""
+
+    def __init__(self, connection: sqlite3.Connection, file_format: FileFormat) -> None:
+        self._db, self._format = connection, file_format
+        self.keys = 0
+        """How many keys the state table has. The owner keeps this up to date."""
+        self.disk_is_tight: Callable[[], bool] = lambda: False
+        self._forget()
+
+    def _forget(self) -> None:
+        self.overwrites = Overwrites()
+        """The content of all records. Most of its values are shared with the state machine."""
+        self.rows = self._bytes = 0
+        """The total size of the records."""
+        self._sizes: deque[_RecordSize] = deque()
+        self.end = 1
+        """The number of the next record."""
+        self._merge: _Merge | None = None
+
+    def load(self) -> None:
+        """Read the records. Call this before the first write. Raises `Damage`."""
+        self._forget()
+        for number, data in records(self._db):
+            self._remember(number, _decode(data), len(data))
+
+    def clear(self) -> None:
+        """Delete all records, because a snapshot replaces the tables."""
+        if self.rows:
+            self._db.execute("DELETE FROM journal")
+            self._forget()
+            self._write_range()
+
+    @property
+    def _first(self) -> int:
+        return self.end - len(self._sizes)
+
+    def _is_below(self, times_due: int) -> bool:
+        """Whether the dict should have a journal, and that is smaller than so many times the size for a merge."""
+        return (
+            self.keys >= LARGE_KEYS
+            and self._format.level >= JOURNAL_LEVEL
+            and self.rows < times_due * min(self.keys * DUE_SHARE, DUE_ROWS)
+            and self._bytes < times_due * DUE_BYTES
+            and not self.disk_is_tight()
+        )
+
+    @property
+    def takes_rows(self) -> bool:
+        """Whether the next step may use the journal (rule 5)."""
+        return self._is_below(2)
+
+    @property
+    def merge_due(self) -> bool:
+        """Whether a merge should begin or continue."""
+        return self.rows > 0 and (self._merge is not None or not self._is_below(1))
+
+    def take(self, rows: dict[int, KeyChange], system_rows: dict[str, bytes], large: Container[int]) -> None:
+        """Move some of a step's changes from `rows` and `system_rows` to a new record. The caller must write the rest.
+        `large` has the positions of the rows that refer to a large value."""
+        if not (self.rows or self.takes_rows):
+            return
+        record = Overwrites()
+        deadlines = {at: name for name in paced(system_rows) if (at := _position_in(name))}
+        if self.takes_rows:
+            (last,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
+            for at in _if_scattered([at for at in paced(rows) if at <= last and at not in large]):
+                row = rows[at]
+                if row.value is not None and is_short_overwrite(row):
+                    record.values[at] = NewValue(
+                        row.value, row.revision, state_crc(at, row.key, row.value, row.revision)
+                    )
+                    del rows[at]
+            for at in _if_scattered([at for at in paced(deadlines) if at <= last]):
+                record.deadlines[at] = system_rows.pop(deadlines.pop(at))
+            # A key that had no deadline needs a row (rule 1). For the others, this changes no page.
+            put(self._db, *_ADD_DEADLINES, record.deadline_rows(paced(record.deadlines)))
+        record.deadlines |= {at: None for at in paced(deadlines) if self.overwrites.deadlines.get(at)}
+        if record:
+            self._append(record)
+
+    def _append(self, record: Overwrites) -> None:
+        if not self.rows:
+            self._db.execute(_CREATE)
+        number, data = self.end, msgspec.msgpack.encode(record)
+        self._db.execute("INSERT INTO journal VALUES (?, ?, ?)", (number, data, schema.numbered_row_crc(number, data)))
+        self._remember(number, record, len(data))
+        self._write_range()
+
+    def _remember(self, number: int, record: Overwrites, size: int) -> None:
+        self.overwrites.absorb(record)
+        if self._merge is not None:
+            self._merge.later.absorb(record)
+        self._sizes.append(_RecordSize(len(record), size))
+        self.rows += len(record)
+        self._bytes += size
+        self.end = number + 1
+
+    def _write_range(self) -> None:
+        schema.put_metadata(self._db, {"journal": (self._first, self.end)})
+
+    def merge_step(self, most_rows: int) -> int:
+        """Write up to `most_rows` keys to their rows or, when all are written, delete some records. Returns roughly how
+        many pages of the state table that has changed."""
+        overwrites = self.overwrites
+        if self._merge is None:
+            positions = sorted(overwrites.values.keys() | overwrites.deadlines.keys(), reverse=True)
+            self._merge = _Merge(self.end, positions, Overwrites())
+            keep_alive()
+        if not self._merge.positions:
+            self._delete_merged(self._merge, most_rows)
+            return 0
+        piece, pages = self._next_piece(self._merge.positions, most_rows)
+        put(self._db, *_MERGE_VALUES, overwrites.value_rows(piece))
+        put(self._db, *_MERGE_DEADLINES, overwrites.deadline_rows(piece))
+        return pages
+
+    def _next_piece(self, positions: list[int], most_rows: int) -> tuple[list[int], int]:
+        """Remove the positions for one step from the list. Returns them, and roughly how many pages they are on. Rows
+        that are long or far apart change more pages, so the step takes fewer of them."""
+        rows_a_page = max(PAGE_ROWS * ROW_BYTES // max(self._bytes // self.rows, ROW_BYTES), 1)
+        piece: list[int] = []
+        pages: set[int] = set()
+        most_pages = most_rows / (PAGE_ROWS * DUE_SHARE)
+        while positions and len(piece) < most_rows and len(pages) < most_pages:
+            piece.append(at := positions.pop())
+            pages.add(at // rows_a_page)
+        return piece, len(pages)
+
+    def _delete_merged(self, merge: _Merge, most_rows: int) -> None:
+        """Delete the oldest records, about as many as fit on `most_rows` pages, and end the merge after the last."""
+        budget = most_rows * PAGE_ROWS * ROW_BYTES
+        while budget > 0 and self._first < merge.end:
+            size = self._sizes.popleft()
+            self.rows -= size.rows
+            self._bytes -= size.bytes
+            budget -= size.bytes
+        self._db.execute("DELETE FROM journal WHERE number < ?", (self._first,))
+        self._write_range()
+        if self._first == merge.end:
+            self.overwrites, self._merge = merge.later, None
+
+
+def _if_scattered(positions: list[int]) -> Iterable[int]:
+    """Return the positions in order, or none if they fill half of their pages, so that merging would save nothing."""
+    pages = len({at // PAGE_ROWS for at in paced(positions)})
+    return paced(sorted(positions)) if len(positions) < pages * PAGE_ROWS // 2 else ()
