@@ -41,6 +41,7 @@ from replidict.machine.outcomes import (
     Removal,
     StoredKey,
     compact_key,
+    compact_keys,
 )
 from replidict.machine.size.quotas import QuotaTable
 from replidict.machine.size.weights import weights_at
@@ -301,7 +302,7 @@ def items_of(
         keys = _keys_in(columns)
         shared: dict[int, int] = {}  # keys that were written together share one int, as they did then
         revisions = map(shared.setdefault, columns.revisions, columns.revisions)
-        made = map(make_item, map(compact_key, keys, columns.keys), columns.values, revisions, columns.positions)
+        made = map(make_item, compact_keys(keys, columns.keys), columns.values, revisions, columns.positions)
         if not known:
             items.update(zip(keys, made, strict=True))
             continue

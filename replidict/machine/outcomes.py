@@ -105,6 +105,13 @@ def compact_key(key: Hashable, encoded: bytes) -> StoredKey:
     return key if type(key) is str and key.isascii() and encode_text(key) == encoded else encoded
 
 
+def compact_keys(keys: Sequence[Any], encoded: Sequence[bytes]) -> Iterable[StoredKey]:
+    """Return the `compact_key` of many keys. Usually, these are the keys themselves."""
+    if {*map(type, keys)} == {str} and all(map(str.isascii, keys)) and [*map(encode_text, keys)] == [*encoded]:
+        return keys
+    return map(compact_key, keys, encoded)
+
+
 class WithKey(msgspec.Struct, frozen=True, gc=False):
     """Something with a key. A subclass declares the field `stored_key`."""
 

@@ -208,17 +208,19 @@ class Journal:
         self.keys = 0
         """How many keys the state table has. The owner keeps this up to date."""
         self.disk_is_tight: Callable[[], bool] = lambda: False
+        """Returns whether the disk is nearly full (rule 5)."""
         self._forget()
 
     def _forget(self) -> None:
         self.overwrites = Overwrites()
         """The content of all records. Most of its values are shared with the state machine."""
         self.rows = self._bytes = 0
-        """The total size of the records."""
+        """How many rows the records have in all. A key that is in several records counts each time."""
         self._sizes: deque[_RecordSize] = deque()
         self.end = 1
         """The number of the next record."""
         self._merge: _Merge | None = None
+        self._has_seen_step = False
 
     def load(self) -> None:
         """Read the records. Call this before the first write. Raises `Damage`."""
@@ -254,24 +256,23 @@ class Journal:
 
     @property
     def merge_due(self) -> bool:
-        """Whether a merge should begin or continue."""
-        return self.rows > 0 and (self._merge is not None or not self._is_below(1))
+        """Whether a merge should begin or continue. A node that has just started leaves that until it is written to."""
+        return self.rows > 0 and self._has_seen_step and (self._merge is not None or not self._is_below(1))
 
     def take(self, rows: dict[int, KeyChange], system_rows: dict[str, bytes], large: Container[int]) -> None:
         """Move some of a step's changes from `rows` and `system_rows` to a new record. The caller must write the rest.
         `large` has the positions of the rows that refer to a large value."""
         if not (self.rows or self.takes_rows):
             return
+        self._has_seen_step = True
         record = Overwrites()
         deadlines = {at: name for name in paced(system_rows) if (at := _position_in(name))}
         if self.takes_rows:
             (last,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
             for at in _if_scattered([at for at in paced(rows) if at <= last and at not in large]):
                 row = rows[at]
-                if row.value is not None and is_short_overwrite(row):
-                    record.values[at] = NewValue(
-                        row.value, row.revision, state_crc(at, row.key, row.value, row.revision)
-                    )
+                if (value := row.value) is not None and len(value) <= VALUE_BYTES:
+                    record.values[at] = NewValue(value, row.revision, state_crc(at, row.key, value, row.revision))
                     del rows[at]
             for at in _if_scattered([at for at in paced(deadlines) if at <= last]):
                 record.deadlines[at] = system_rows.pop(deadlines.pop(at))

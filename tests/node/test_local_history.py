@@ -4,14 +4,16 @@ import logging
 import os
 import shutil
 import subprocess
+import time
 from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
 from replidict import Archive, DiskFull, HistoryLost, Options, ReplicatedDict
-from replidict.node import local_history
+from replidict.node import backups, local_history
 from replidict.runtime.operating_system import user_id
+from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import survivors
 from replidict.testing import Cluster
 from replidict.testing.cluster import QUICK as CLUSTER
@@ -231,3 +233,38 @@ def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
         monkeypatch.setattr("replidict.node.backups.ROOM", 1 << 60)
         automatic._take()
         assert not list(tmp_path.glob("snapshots/*.db")) and automatic._not_before < 0
+
+
+@pytest.mark.parametrize("then", ["many writes", "hours pass", "damage", "full disk"])
+def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, monkeypatch, then):
+    """The latest writes are then saved outside the database all the same. It doesn't stand in for ever."""
+    monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
+    path = tmp_path / "d"
+    with ReplicatedDict(path) as d:
+        automatic, history = runner_of(d)._automatic, runner_of(d).history
+        d["large"] = bytes(2_000_000)
+        count_to(d, 30)
+        automatic._take_or_put_off()
+        (first,) = automatic.files
+        d["n"] = 31
+        automatic._take_or_put_off()
+        assert automatic.files == [first]
+        wait_until(lambda: history._written > first.index, "a segment has the latest write")
+        shutil.copytree(path, tmp_path / "left", ignore=shutil.ignore_patterns(f"{FILE_NAME}*"))
+        (tmp_path / "left" / FILE_NAME).write_bytes(b"destroyed" * 1000)
+        assert Archive(tmp_path / "left").at(d.revision)["n"] == 31
+
+        match then:
+            case "many writes":
+                before = size_of(path)
+                count_to(d, 70, os.urandom(30_000))
+                wait_until(lambda: size_of(path) > before + 600_000, "the segments are written")
+            case "hours pass":
+                os.utime(path / first.name, (time.time() - backups.LONGEST,) * 2)
+            case "damage":
+                history.continue_after(first)
+                wait_until(lambda: len(automatic.files) == 2, "an extra snapshot is taken")
+            case "full disk":
+                history._give_way(1)
+        automatic._take_or_put_off()
+        assert sum("extra" not in file.name for file in automatic.files) == 2

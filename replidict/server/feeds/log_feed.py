@@ -19,7 +19,7 @@ from operator import itemgetter
 import msgspec
 from typing_extensions import override
 
-from replidict.machine.outcomes import Item
+from replidict.machine.outcomes import Item, encode_text
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.long_work import in_parts
@@ -157,7 +157,9 @@ class LogFeed(Feed):
         """Take the rows for one message, and add their size to `state_bytes`."""
         rows, size = [], 0
         for item in items:
-            key, value = item.key, item.value
+            key, value = item.stored_key, item.value
+            if isinstance(key, str):  # as `item.key` does, without a call for each row
+                key = encode_text(key)
             rows.append((item.position, key, value, item.revision))
             if (size := size + ROW_BYTES + len(key) + len(value)) >= CHUNK_BYTES:
                 break

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -9,14 +10,14 @@ from contextlib import suppress
 from replidict import RemovedError, ReplicatedDict
 from replidict.archive.node_files import SNAPSHOTS
 from replidict.node import backups
-from replidict.storage import snapshot
+from replidict.storage import journal, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.storage.state_table import GATHER_ENTRIES
 from replidict.version import LEVEL, OLDEST
 from tests.chaos.power.ledger import Ledger
 from tests.chaos.power.story import TIMEOUT, Story, wait_until_archived
-from tests.support.clusters import leader_of, node_of, wait_until
+from tests.support.clusters import Dict, leader_of, node_of, wait_until
 
 MANY = GATHER_ENTRIES + 20
 """After this many writes, a node has updated its state table and compacted its log."""
@@ -60,6 +61,43 @@ class Single(Story):
         if ledger.is_complete("founding") and rng.random() < 0.5:
             damage = inspect(self.path(0)).damage
             assert damage is None, f"`inspect` takes the cut for damage: {damage}"
+        self.check_nodes(ledger, [0])
+
+
+class Large(Story):
+    """A dict is so large that overwritten values go to the journal, which is merged between writes and on closing."""
+
+    KEYS = tuple(f"key/{number}" for number in range(journal.LARGE_KEYS))
+
+    def acts(self):
+        return [self.die_in_a_merge, self.after_a_kill]
+
+    def _overwrite(self, d: Dict) -> None:
+        self.write_together(d, random.sample(self.KEYS, 250), ttl=3600)
+
+    def die_in_a_merge(self) -> Iterator[str]:
+        journal.MERGE_ROWS = 128
+        d = self.open()
+        wait_until(lambda: d.status().feature_level == LEVEL, "the level has risen")
+        self.write_together(d, self.KEYS)
+        store = node_of(d).store
+        yield "journal"
+        while not store.journal.merge_due:
+            self._overwrite(d)
+        yield "merge"
+        while store.journal.merge_due:
+            self._overwrite(d)
+        while not store.journal.merge_due:
+            self._overwrite(d)
+
+    def after_a_kill(self) -> Iterator[str]:
+        yield "start in a merge"
+        d = self.open()
+        self._overwrite(d)
+        yield "merge on closing"
+        d.close()
+
+    def check(self, ledger, rng):
         self.check_nodes(ledger, [0])
 
 
@@ -281,5 +319,6 @@ class Recover(Story):
 
 
 STORIES = {
-    story.__name__.lower(): story for story in (Single, Upgrade, Snapshots, Copies, Cluster, Discovery, Join, Recover)
+    story.__name__.lower(): story
+    for story in (Single, Large, Upgrade, Snapshots, Copies, Cluster, Discovery, Join, Recover)
 }

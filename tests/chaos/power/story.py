@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -100,6 +100,15 @@ class Story(ABC):
 
         with ThreadPoolExecutor(threads) as pool:
             list(pool.map(write_one, [f"{prefix}/{number}" for number in range(count)]))
+
+    def write_together(self, d: Dict, keys: Iterable[str], ttl: float | None = None) -> None:
+        """Set these keys to random values, in one write."""
+        values = {key: random.randbytes(50) for key in keys}
+        for key, value in values.items():
+            self._note(Tried(key, checksum(value)))
+        d.set_many(values, ttl=ttl)
+        for key in values:
+            self._note(Acknowledged(key))
 
     def delete(self, d: Dict, prefix: str) -> None:
         for key in [key for key in d if key.startswith(prefix)]:

@@ -1,0 +1,237 @@
+"""A large dict writes few pages, and no reader can tell which of its rows are still in the journal."""
+
+import os
+import random
+import shutil
+import sys
+from contextlib import closing, suppress
+
+import pytest
+
+from replidict import Archive, DiskFull, ReplicatedDict, StorageError
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.storage import journal, large_values, scrubber, snapshot, state_table
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
+from replidict.storage.offline import find_damage
+from tests.support.clusters import node_of, standing_still, wait_until
+from tests.support.storage import (
+    FRAME,
+    Rig,
+    Scrubbing,
+    execute,
+    flip,
+    image,
+    in_memory,
+    odd,
+    put,
+    raised,
+    rig,
+    small_disk,
+    verdict,
+    what_inspect_says,
+    written,
+)
+
+
+def filled(path, keys=LARGE_KEYS, level=JOURNAL_LEVEL):
+    one = raised(Rig(path), level)
+    one.perform(*(put(f"k{number}", bytes(100)) for number in range(keys)))
+    one.store.tidy()
+    return closing(one)
+
+
+def overwrite(one, numbers, ttl_ms=None):
+    """Give these keys new values, in one step of the table."""
+    puts = [put(f"k{number}", one.machine.revision.to_bytes(100)) for number in numbers]
+    one.perform(*(puts if ttl_ms is None else (cmd.Expiring(each, ttl_ms, None) for each in puts)))
+    one.store.write_changes()
+
+
+def has_journal(file):
+    return bool(execute(file, "SELECT 1 FROM sqlite_schema WHERE name = 'journal'"))
+
+
+def test_scattered_writes_change_few_pages(tmp_path):
+    """Without the journal, each of these 250 keys would change a page of its own."""
+    with filled(tmp_path) as one:
+        overwrite(one, range(0, LARGE_KEYS, 40))
+        assert len(written(one.wal())) < 40 * FRAME
+
+
+@pytest.mark.parametrize(
+    ("keys", "level", "stride"),
+    [(LARGE_KEYS - 1, JOURNAL_LEVEL, 40), (LARGE_KEYS, JOURNAL_LEVEL - 1, 40), (LARGE_KEYS, JOURNAL_LEVEL, 1)],
+)
+def test_who_has_no_journal(tmp_path, keys, level, stride):
+    """A small dict, a file that an earlier release may open, and a dict that is overwritten in order."""
+    with filled(tmp_path, keys, level) as one:
+        overwrite(one, range(0, keys, stride), ttl_ms=1000)
+    assert not has_journal(one.file)
+
+
+def test_the_journal_is_limited(tmp_path):
+    """If merging falls behind, the steps write to the rows."""
+    with filled(tmp_path) as one:
+        for start in range(10):
+            overwrite(one, range(start, LARGE_KEYS, 10))
+        assert one.store.journal.rows == LARGE_KEYS // 2
+
+
+def random_operation(rng):
+    key = f"k{rng.randrange(30)}"
+    write = put(key, rng.randbytes(rng.choice((5, 5, 5, 400, 600))))
+    weighted = [
+        (write, 20),
+        (cmd.Expiring(write, rng.randrange(1, 9000), None), 40),
+        (cmd.Expire(encode_key(key), rng.choice((None, 5000))), 15),
+        (cmd.Delete(encode_key(key)), 5),
+        (cmd.DeletePrefix(key), 2),
+        (cmd.Clear(), 0.3),
+    ]
+    return rng.choices(*zip(*weighted, strict=True))[0]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
+    """Restarts, snapshots and the scrubber agree with memory, wherever a merge stands and whichever steps have used the
+    journal. A closed node needs no journal."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(journal, "LARGE_KEYS", 5)
+    monkeypatch.setattr(journal, "DUE_SHARE", 4)
+    monkeypatch.setattr(large_values, "LARGE_BYTES", 300)
+    monkeypatch.setattr(scrubber, "PIECE_BYTES", 1000)
+    monkeypatch.setattr(state_table, "PIECE_ROWS", 2)
+    monkeypatch.setattr(state_table, "GATHER_ENTRIES", 2)
+    with in_memory() as root:
+        one = raised(Rig(root / "node"), JOURNAL_LEVEL)
+        for _ in range(12):
+            store = one.store
+            store.table.fits = lambda pages: rng.random() < 0.9
+            with closing(Scrubbing(one)) as scrub:
+                for _ in range(40):
+                    store.space.nearly_full = rng.random() < 0.2
+                    one.perform(*(random_operation(rng) for _ in range(3)))
+                    one.perform_alone(cmd.Tick(one.machine.coordination.clock.now + 100))
+                    if store.journal.rows and rng.random() < 0.5:
+                        store.merge_journal(rng.choice((1, 10, 100)))
+                    if store.table.leftover and rng.random() < 0.5:
+                        store.delete_leftover(until=lambda: False)
+                    scrub.steps()
+                    stored = state_table.load_state(one.connection, store.applied)
+                    if not store.table.behind:
+                        assert stored.digest() == one.machine.digest()
+                    if rng.random() < 0.3:
+                        store.write_changes()
+            store.write_changes()
+            digest = one.machine.digest()
+            taken = snapshot.create(store.uri, root / "snapshot")
+            assert snapshot.load(taken.path)[1].digest() == digest and not has_journal(taken.path)
+            if rng.random() < 0.2:
+                one.install(taken)
+                assert not store.journal.rows
+            one.crash()
+            one = Rig(root / "node")
+            assert one.machine.digest() == digest and not odd(one)
+        one.close()
+        assert execute(one.file, "SELECT * FROM journal") == []
+        with rig(root / "node") as one:
+            assert state_table.load_state(one.connection, one.store.applied, journal=Overwrites()).digest() == digest
+
+
+@pytest.fixture(scope="module")
+def in_mid_merge():
+    """The directory of a node that has crashed with three records, and everything that it held."""
+    with in_memory() as root:
+        with filled(root / "running") as one:
+            for start in range(3):
+                overwrite(one, range(start, LARGE_KEYS, 10), ttl_ms=1000)
+            one.store.merge_journal(MERGE_ROWS)
+            one.store.tidy()
+            image(root / "running", root / "crashed")
+            expected = one.everything()
+        Rig(root / "crashed").crash()  # moves everything from the write-ahead log to the database
+        yield root / "crashed", expected
+
+
+@pytest.mark.parametrize(
+    ("statement", "finding"),
+    [
+        ("UPDATE journal SET data = substr(data, 2) WHERE number = 2", "checksum of journal record 2"),
+        ("DELETE FROM journal WHERE number = 1", "journal record 1 is missing"),
+        ("DELETE FROM journal WHERE number = 3", "journal record 3 is missing"),
+        ("DROP TABLE journal", "journal record 1 is missing"),
+        ("DELETE FROM fact WHERE name = 'journal'", "journal record 1 should not exist"),
+    ],
+)
+def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statement, finding):
+    """The stale rows have correct checksums, so only the journal's own checks can tell (guarantee: Fail-stop)."""
+    crashed, expected = in_mid_merge
+    path = image(crashed, tmp_path / "node")
+    with rig(path) as one, closing(Scrubbing(one)) as scrub:
+        one.connection.execute(statement)
+        with pytest.raises(StorageError, match=finding):
+            snapshot.create(one.store.uri, tmp_path / "snapshot")
+        with pytest.raises(StorageError, match=finding):
+            scrub.whole_pass()
+    assert finding in find_damage(path).text
+    assert finding in what_inspect_says(path)
+    assert finding in verdict(path, expected)
+
+
+def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
+    """The bits are spread over the file, so that they hit merged rows, stale rows and records."""
+    crashed, expected = in_mid_merge
+    size = (crashed / FILE_NAME).stat().st_size
+    assert verdict(image(crashed, crashed.with_name("copy")), expected) == "whole"
+    verdicts = []
+    for offset in range(5000, size, size // (30 * int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1")))):
+        path = image(crashed, crashed.with_name("copy"))
+        flip(path / FILE_NAME, offset, offset % 8)
+        verdicts.append(verdict(path, expected))
+    assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
+
+
+def use_the_journal(d):
+    """Fill a dict, and make a fifth of its values longer. Returns its journal."""
+    node = node_of(d)
+    wait_until(lambda: d.status().feature_level >= JOURNAL_LEVEL, "the level has risen")
+    for stride, size in (1, 100), (5, 500):
+        d.set_many({f"k/{number}": bytes(size) for number in range(0, 2 * LARGE_KEYS, stride)})
+        node.call_and_wait(node.store.write_changes)
+    assert node.store.journal.rows
+    return node.store.journal
+
+
+def test_a_node_backs_up_and_merges_its_journal(tmp_path):
+    """A backup has plain rows. A merge that is due goes on without further writes."""
+    with ReplicatedDict(tmp_path / "node") as d:
+        used = use_the_journal(d)
+        backup = d.backup(tmp_path / "backup").path
+        assert not has_journal(backup) and dict(Archive(backup).at()) == d.snapshot()
+        d.set_many({f"k/{number}": 1 for number in range(1, len(d), 5)})
+        wait_until(lambda: not used.rows, "the journal is merged")
+
+
+@pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root may mount a small disk")
+def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
+    """The node neither stops nor loses a value if there is no room to merge, even when it is closed."""
+    disk = tmp_path / "disk"
+    with small_disk(disk, "100m"):
+        with ReplicatedDict(disk / "node") as d:
+            d.update({f"large/{number}": bytes(10_000) for number in range(500)})
+            use_the_journal(d)
+            with standing_still(d), (disk / "other").open("wb") as other:
+                os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(disk).free)
+            with suppress(DiskFull):
+                while True:
+                    d[f"large/{len(d)}"] = bytes(100_000)
+            del d["k/0"]
+            expected = d.snapshot()
+        with ReplicatedDict(disk / "node", timeout=60) as d:
+            assert d.snapshot() == expected
+            d.sub("large/").clear()
+            d["new"] = bytes(500_000)
+            wait_until(lambda: not node_of(d).store.journal.rows, "the journal is merged")
+            assert d["k/5"] == bytes(500)
