@@ -398,8 +398,9 @@ class Store:
     def merge_journal(self, most_rows: int) -> bool:
         """Do one step of merging the journal, which must not be empty. Returns False if the disk has no room for that.
         Raises `StorageError`."""
-        most_rows = int(min(most_rows, self.measure() / (ROW_PAGES * self._page_bytes)))
-        if most_rows <= 0:
+        row_bytes = ROW_PAGES * self._page_bytes
+        most_rows = int(min(most_rows, max(self.measure() / row_bytes, state_table.PIECE_ROWS)))
+        if not self.has_room(most_rows * row_bytes):
             return False
         with self._write(), self._transaction():
             self.table.pages_changed += self.journal.merge_step(most_rows)

@@ -30,7 +30,13 @@ class Phase(msgspec.Struct, tag=True):
     name: str
 
 
-Note = Tried | Acknowledged | Phase
+class Together(msgspec.Struct, tag=True):
+    """The notes for a write of several keys."""
+
+    notes: list[Tried | Acknowledged]
+
+
+Note = Tried | Acknowledged | Together | Phase
 
 
 def checksum(value: bytes | None) -> int | None:
@@ -51,6 +57,9 @@ class Ledger:
                 self._tried.setdefault(note.key, [None]).append(note.checksum)
             case Acknowledged():
                 self._acknowledged[note.key] = len(self._tried[note.key]) - 1
+            case Together():
+                for each in note.notes:
+                    self.apply(each)
             case Phase():
                 self._phases.append(note.name)
 

@@ -76,17 +76,18 @@ class Large(Story):
         self.write_together(d, random.sample(self.KEYS, 250), ttl=3600)
 
     def die_in_a_merge(self) -> Iterator[str]:
-        journal.MERGE_ROWS = 128
         d = self.open()
         wait_until(lambda: d.status().feature_level == LEVEL, "the level has risen")
-        self.write_together(d, self.KEYS)
+        for start in range(0, len(self.KEYS), 500):
+            self.write_together(d, self.KEYS[start : start + 500])
         store = node_of(d).store
         yield "journal"
         while not store.journal.merge_due:
             self._overwrite(d)
         yield "merge"
-        while store.journal.merge_due:
+        for _ in range(4):
             self._overwrite(d)
+        wait_until(lambda: not store.journal.merge_due, "the merge has ended", TIMEOUT)
         while not store.journal.merge_due:
             self._overwrite(d)
 

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from replidict import Archive, Options, ReplicatedDict, ReplidictError
-from tests.chaos.power.ledger import NOTES, Acknowledged, Ledger, Note, Phase, Tried, checksum
+from tests.chaos.power.ledger import NOTES, Acknowledged, Ledger, Note, Phase, Together, Tried, checksum
 from tests.support.clusters import Dict, wait_until
 
 TIMEOUT = 60.0  # seconds for each call
@@ -104,11 +104,9 @@ class Story(ABC):
     def write_together(self, d: Dict, keys: Iterable[str], ttl: float | None = None) -> None:
         """Set these keys to random values, in one write."""
         values = {key: random.randbytes(50) for key in keys}
-        for key, value in values.items():
-            self._note(Tried(key, checksum(value)))
+        self._note(Together([Tried(key, checksum(value)) for key, value in values.items()]))
         d.set_many(values, ttl=ttl)
-        for key in values:
-            self._note(Acknowledged(key))
+        self._note(Together([Acknowledged(key) for key in values]))
 
     def delete(self, d: Dict, prefix: str) -> None:
         for key in [key for key in d if key.startswith(prefix)]:
