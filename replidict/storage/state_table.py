@@ -153,6 +153,9 @@ In a small table, the same rows change again and again, and a step writes each o
 to `GATHER_ROWS_AGAIN` if the table has at most `GATHER_ROWS` rows and the buffered changes have added at most
 `GATHER_ROWS` rows."""
 
+LARGE_FACTOR = 4
+"""Large values may take this many times as many bytes. Otherwise every few of them would cost a step."""
+
 STEP_PAGES = 64
 """A small step changes about this many pages of the table. In a large dict, the keys that change are mostly on
 different pages, so a small step has few rows."""
@@ -232,7 +235,7 @@ class StateTable:
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._enough
             or self.bytes_behind >= self.most_bytes
-            or (self._rows > 0 and self._large.waiting_bytes >= self.most_bytes)
+            or (self._rows > 0 and self._large.waiting_bytes >= LARGE_FACTOR * self.most_bytes)
         )
 
     def clear(self) -> None:
