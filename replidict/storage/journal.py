@@ -200,7 +200,7 @@ class _Merge(NamedTuple):
     """The content of the records from `end` on."""
 
 
-class Journal:
+class RowJournal:
     """The journal of a running node. Only the node's thread uses it, and it writes in the caller's transactions."""
 
     def __init__(self, connection: sqlite3.Connection, file_format: FileFormat) -> None:

@@ -21,7 +21,7 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
-from replidict.storage.journal import Journal, Overwrites, is_short_overwrite, read_journal
+from replidict.storage.journal import Overwrites, RowJournal, is_short_overwrite, read_journal
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.schema import (
     PAGE_ROWS,
@@ -186,7 +186,7 @@ class StateTable:
         self._db = connection
         self._format = file_format
         self._large = large
-        self.journal = Journal(connection, file_format)
+        self.journal = RowJournal(connection, file_format)
         self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
         self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
         self._enough = GATHER_ROWS
