@@ -16,7 +16,7 @@ import datetime as dt
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TypeAlias, TypeVar
 
@@ -30,7 +30,7 @@ from replidict.errors import HistoryLost, StorageError, brief, counted
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
-from replidict.machine.digest import StateDigest
+from replidict.machine.digest import NoDigest
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Changes
 from replidict.machine.queue_operations import adopt_new
@@ -75,14 +75,6 @@ class _AtLimit(BaseException):
     """Interrupts a log entry. It is no `Exception`, because the state machine would take that for a failure."""
 
 
-class _NoDigest(StateDigest):
-    """Saves the hashing, which nobody would compare."""
-
-    @override
-    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
-        pass
-
-
 class Replay(StateMachine):
     """A state machine that starts from a snapshot, and can stop at any revision."""
 
@@ -99,7 +91,7 @@ class Replay(StateMachine):
         except StorageError as error:
             raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
         self.load(state)
-        self._digest = _NoDigest()
+        self._digest = NoDigest()
         self.stamp: Stamp | None = None
         """The stamp that belongs to the entry that was applied last, if it is known."""
         self.epoch = (base.time or time.time()) - self.coordination.clock.now / 1000

@@ -23,6 +23,7 @@ from typing import Any
 from zlib import crc32
 
 import msgspec
+from typing_extensions import override
 
 from replidict.machine.outcomes import Changes, Columns, Item, KeyChange, Session
 from replidict.runtime.long_work import free, paced
@@ -181,3 +182,27 @@ class StateDigest:
         self._settle_system_rows()
         self._bytes = 0
         return self._keys + self._others
+
+    def with_counters(self, revision: int, next_position: int) -> bytes:
+        """Return the digest of the state that has these rows and these counters."""
+        return digest_of(self.settle(), revision, next_position)
+
+
+class NoDigest(StateDigest):
+    """Saves the hashing for a state that nobody compares. Its digest is empty."""
+
+    @override
+    def add_keys(self, parts: Iterable[Columns]) -> Iterator[Columns]:
+        return iter(parts)
+
+    @override
+    def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
+        return iter(rows)
+
+    @override
+    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
+        pass
+
+    @override
+    def with_counters(self, revision: int, next_position: int) -> bytes:
+        return b""

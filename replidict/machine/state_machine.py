@@ -31,7 +31,7 @@ from replidict.machine.clock import LATEST
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE, SystemRows
 from replidict.machine.custom_codec import LABEL_LEVEL
-from replidict.machine.digest import StateDigest, digest_of
+from replidict.machine.digest import NoDigest, StateDigest
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
 from replidict.machine.key_map import Hiding, KeyMap, MakeItem, items_of
 from replidict.machine.leases import LoadedDeadlines
@@ -81,15 +81,17 @@ class LoadedState:
         system_rows: Iterable[tuple[str, bytes]] = (),
         make_item: MakeItem = Item,
         replaces: KeyMap | None = None,
+        has_digest: bool = True,
     ) -> None:
         """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
         rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded.
 
         What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
+        Without `has_digest`, nothing is hashed, and the digest of this state and of all later ones is empty.
         """
         self.index, self.revision, self.next_position = index, revision, next_position
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
-        self.hashes = StateDigest(self.sessions)
+        self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
         self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
         self.deadlines = deadlines = LoadedDeadlines()
         known = replaces.coordination.leases.expiring if replaces else {}
@@ -99,7 +101,7 @@ class LoadedState:
 
     def digest(self) -> bytes:
         """Return the digest of the state."""
-        return digest_of(self.hashes.settle(), self.revision, self.next_position)
+        return self.hashes.with_counters(self.revision, self.next_position)
 
 
 class StateMachine(KeyMap):
@@ -215,7 +217,7 @@ class StateMachine(KeyMap):
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
-        made = digest_of(self._digest.settle(), self.revision, self.next_position)
+        made = self._digest.with_counters(self.revision, self.next_position)
         self.digested = (self.applied_index, made)
         return made
 

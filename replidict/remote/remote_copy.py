@@ -262,6 +262,7 @@ class RemoteCopy(DictCopy):
             revision=state.revision,
             next_position=state.next_position,
             system_rows=state.kept.items(),
+            has_digest=False,  # only members compare their digests
         )
         machine.load(loaded)
         self.on_snapshot_installed()

@@ -15,7 +15,7 @@ from replidict.machine import digest
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.outcomes import Item, Session, in_columns
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from tests.support.state_machine import do, histories, opened, reloaded, replay
 from tests.support.storage import put
 
@@ -103,3 +103,11 @@ def test_what_gathers_is_bounded() -> None:
         do(machine, put(f"key {number}", number))
         machine.take_changes()
         assert len(machine._digest._changes) < digest.GATHER_ROWS
+
+
+def test_a_state_that_was_not_hashed_has_no_digest() -> None:
+    """The copy of a connected program saves that work. Its digest is then empty, not wrong."""
+    machine, rows = StateMachine(DEFAULT_CODEC), [(1, encode_key("k"), b"\x01", 1)]
+    for has_digest in False, True:
+        machine.load(LoadedState(rows, (), index=1, revision=1, next_position=2, has_digest=has_digest))
+        assert bool(machine.digest()) is has_digest

@@ -223,8 +223,7 @@ def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
 
 
 def test_the_copy_is_the_state(tmp_path: Path) -> None:
-    """An attached process has the same state as the node, including sessions, leases and locks. Their digests at the
-    same index are equal, whether the copy has followed the log or was sent the state."""
+    """An attached process has the same state as the node, including sessions, leases and locks."""
     path = tmp_path / "d"
     with served(path) as host, opened(path) as early, host.lease(), early.lock("x"), early.semaphore("y", 2):
         early.update(dict.fromkeys(range(2000), "v" * 1000))
@@ -236,11 +235,14 @@ def test_the_copy_is_the_state(tmp_path: Path) -> None:
             late.barrier()  # the copy is loaded on first use
             nodes: list[DictCopy] = [copy_of(d) for d in (host, early, late)]
             wait_until(lambda: len({node.machine.applied_index for node in nodes}) == 1, "all have applied the same")
-            assert len({node.call_and_wait(partial(_digest, node)) for node in nodes}) == 1
+            first, *others = (node.call_and_wait(partial(_state, node)) for node in nodes)
+            assert others == [first, first]
 
 
-def _digest(node: DictCopy) -> tuple[int, bytes]:
-    return node.machine.applied_index, node.machine.digest()
+def _state(node: DictCopy) -> tuple[object, ...]:
+    machine = node.machine
+    counters = machine.applied_index, machine.revision, machine.next_position
+    return counters, list(machine.items.items()), dict(machine.sessions), dict(machine.system_rows.pairs())
 
 
 def _begin_watch(d: Dict) -> None:
