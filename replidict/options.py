@@ -145,6 +145,10 @@ class Options:
     archive_retain: float = 7 * 86400.0
     max_feature_level: int | None = None
 
+    repair: bool = True
+    """Whether a member that finds its files damaged at startup repairs itself. It moves them to the folder `damaged` in
+    its directory, and gets the dict from the other members. If this is False, opening raises `StorageError` instead."""
+
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 
         def __init__(
@@ -170,6 +174,7 @@ class Options:
             archive_interval: Seconds = ...,
             archive_retain: Seconds = ...,
             max_feature_level: int | None = ...,
+            repair: bool = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

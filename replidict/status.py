@@ -182,7 +182,8 @@ class Status:
 
     waiting_for: str | None = None
     """None for a member. Until a node with `discover` has founded or joined a cluster, this text says what it is
-    waiting for. Meanwhile it is a follower without a leader or peers, and its `cluster_id` is empty."""
+    waiting for. Meanwhile it is a follower without a leader or peers, and its `cluster_id` is empty. The text is also
+    set if the peers refuse this node because it has lost its directory."""
 
     level_waits_for: str | None = None
     """None if the cluster has the feature level of this release. During an upgrade, this text says which member or
@@ -225,6 +226,10 @@ class Status:
     queued_writes: int = 0
     """How many writes of this process wait to be sent. A node adds those that its attached and connected programs have
     last reported. If it stays high although there is a leader, the cluster is overloaded."""
+
+    repaired_at: float | None = None
+    """When this node last repaired itself because its files were damaged, in seconds since the epoch, or None if it
+    never has. See `Options.repair`."""
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ LAYERS = [
     ["sharing", "schedules"],
     ["server", "remote"],
     ["node", "operations"],
-    ["copy"],
+    ["copy", "repair"],
     ["raft", "client", "archive"],
     ["storage", "transport"],
     ["machine"],

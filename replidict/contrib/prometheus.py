@@ -149,6 +149,7 @@ class Collector(registry.Collector):
             ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
             ("other_cluster", "Whether this node has noticed a second cluster", bool(status.other_cluster)),
             ("archive_lag_seconds", "Age of the oldest change that is not in the archive yet", status.archive_lag),
+            ("repaired_time_seconds", "When it last repaired its damaged files", status.repaired_at),
             ("peers", "Other members", len(status.peers)),
             ("peers_connected", "Other members it is connected to", len(status.connected)),
         ):

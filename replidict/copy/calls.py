@@ -63,6 +63,8 @@ def local_cause(copy: DictCopy, seconds: float) -> str | None:
 
 def why_unanswered(copy: DictCopy, seconds: float) -> str:
     """Explain why a request has had no answer within `seconds`, and what to do about it."""
+    if copy.status().waiting_for is not None:
+        return f"this node has no leader. Check {copy.needed}"
     return local_cause(copy, seconds) or f"no majority of the cluster could be reached in time. Check {copy.needed}"
 
 
@@ -72,8 +74,9 @@ def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
         return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
     if cause := local_cause(copy, seconds):
         return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {cause}")
+    who = "majority of the cluster" if copy.status().waiting_for is None else "leader"
     return ReadTimeout(
-        f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
+        f"no {who} confirmed within {rounded(seconds)} s that this node is up to date: check "
         f"{copy.needed}. Until then, only plain reads of this node's own copy work"
     )
 

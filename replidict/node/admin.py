@@ -62,7 +62,7 @@ class ClusterAdmin:
     def change(self, change: AddMember | RemoveMember, seconds: float) -> None:
         """Add or remove a member, and wait until the change is committed. If that fails, the error says why."""
         if isinstance(change, AddMember):
-            self._check(change.address)
+            self.check_address(change.address)
         self._repeat(change, seconds, lambda verdict, lost: verdict == "done" or (verdict == "absent" and lost))
 
     def _with_name(self, change: Change) -> Change | None:
@@ -80,7 +80,7 @@ class ClusterAdmin:
             raise ReplidictError(f"{address} is not a member: the member that was there has moved to {moved}")
         return change
 
-    def _check(self, address: str) -> None:
+    def check_address(self, address: str) -> None:
         """Raise an error if this node would be unable to connect to a member at this address."""
         if self._security is None:
             raise ReplidictError(f"can't add {address}: a dict without address= has no network and no other members")
@@ -144,7 +144,7 @@ class ClusterAdmin:
                 )
                 + ": check the members, or ask again, which is safe"
             )
-        if self._node.newcomer is not None:
+        if self._node.waiting_for is not None:
             why += f". Check {self._node.needed}"
         raise NotCommitted(self._explain(change, f"not made within {rounded(seconds)} s: {why}"))
 

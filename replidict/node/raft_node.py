@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from replidict.copy.dict_copy import OF_PARENT, DictCopy
 from replidict.copy.loop import LONGEST_PAUSE
-from replidict.errors import RemovedError, ReplidictError, StorageError, printable
+from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import redacted
 from replidict.machine.codec import Codec
@@ -35,6 +35,8 @@ from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
 from replidict.raft.votes import Place
+from replidict.repair.leader import RepairCoordinator
+from replidict.repair.running import LastRepair, MemberFile
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import Background
 from replidict.security import named_among
@@ -147,6 +149,12 @@ class RaftNode(DictCopy, EngineListener):
         self.archived: dict[str, tuple[float, Archived]] = {}
         """What each member has last said about the archive, and when (see `node.archiving`)."""
         self.archive_lag: Callable[[], float | None] = lambda: None
+        self.last_repair = LastRepair(self.engine)
+        self.repair_coordinator = RepairCoordinator(
+            self.engine, arguments.get("node_id_at"), lambda: self.origin, self.feature_level.too_old
+        )
+        self.member_file: MemberFile | None = None
+        """Set by the owner of a node that can have other members."""
         self.newcomer: Newcomer | None = None
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
         if store.promises is not None:
@@ -196,6 +204,7 @@ class RaftNode(DictCopy, EngineListener):
             news.clear()
         if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
+            self._update_member_file()
 
     @override
     def on_snapshot_installed(self) -> None:
@@ -313,6 +322,36 @@ class RaftNode(DictCopy, EngineListener):
             self.loaded_at = 0
         if self._is_as_new():
             self.show_copy()
+        self._update_member_file()
+
+    def _update_member_file(self) -> None:
+        if self.member_file is not None:
+            self.member_file.update(self.origin)
+
+    @override
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        if not self.last_repair.is_loading:
+            return super().copy_timeout(seconds)
+        return ReadTimeout(
+            f"this node is being repaired, and did not get the dict back within {seconds:.3g} s: it "
+            f"{self.last_repair.progress()}. Try again, or call wait_ready(). If it makes no progress, check "
+            f"{self.needed}"
+        )
+
+    @property
+    def waiting_for(self) -> str | None:
+        """See `Status.waiting_for`."""
+        if (newcomer := self.newcomer) is not None:
+            return newcomer.waiting_for
+        engine = self.engine
+        if engine.refused_by is None or engine.log.last_index:
+            return None
+        return (
+            f"an operator, because it was started with an empty directory, and {engine.refused_by} knows another node "
+            f"at its address. If the volume of {engine.state.directory} is not mounted, mount it and restart this "
+            f"node. If its data is lost, remove {engine.address} from the cluster, then start it with a new directory "
+            f"and join={engine.refused_by}"
+        )
 
     @property
     @override
@@ -328,6 +367,8 @@ class RaftNode(DictCopy, EngineListener):
 
     def _is_as_new(self) -> bool:
         """Whether this copy includes everything that readers may have seen before this node was started."""
+        if self.last_repair.is_loading and self.loaded_at is None:
+            return False
         return (
             self.engine.state.last_applied >= self._may_have_shown
             or self.engine.read_index.fresh_as_of > -inf
@@ -411,6 +452,9 @@ class RaftNode(DictCopy, EngineListener):
         engine = self.engine
         self._has_snapshot = engine.snapshots.under_way
         self.store.note_applied(engine.state.last_applied)
+        self._update_member_file()
+        if self.last_repair.is_loading:
+            self.last_repair.follow(self.loaded_at is not None)
         self.scrubber.step()
         self.shrinker.step()
         self._refusals.tick(engine.clock())
@@ -523,7 +567,7 @@ class RaftNode(DictCopy, EngineListener):
         members = engine.state.members
         if engine.state.address in members.learners or members.has_forgotten(store.identity.node_id):
             role = "learner"
-        stopped, newcomer = self.failure is not None, self.newcomer
+        stopped = self.failure is not None
         if stopped:
             role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
         peers, addresses = list(engine.peers.values()), engine.state.shown()
@@ -581,7 +625,8 @@ class RaftNode(DictCopy, EngineListener):
             member_changes=engine.state.changes(),
             zone=engine.autopilot.zone or None,
             voter_zones=tuple(sorted(zones[address] for address in zones.keys() & members.voters)),
-            waiting_for=None if newcomer is None else newcomer.waiting_for,
+            waiting_for=self.waiting_for,
+            repaired_at=self.last_repair.at,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
             archive_lag=self.archive_lag(),
             other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),

@@ -26,6 +26,7 @@ from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
 from replidict.status import LockInfo, Member, ProgramInfo, Status, TokenInfo
+from replidict.version import Release
 
 TIMEOUT_MAX = 3600.0  # seconds
 PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in total
@@ -112,6 +113,28 @@ class JoinedAnswer(_Answer, frozen=True, tag=9):
     node_ids: dict[str, str]
     readers: list[str]
     autopilot: AutopilotState | None = None
+
+
+class RepairVerdict(msgspec.Struct, frozen=True, array_like=True):
+    """How far the repair of a damaged node has come (see `repair.leader`)."""
+
+    outcome: Literal["elsewhere", "later", "approved", "admitted"]
+    """`elsewhere` means that the node that was asked can't help."""
+    why: str = ""
+    leader: str | None = None
+    """With `elsewhere`: the leader's address, if it is known."""
+    voter: bool = False
+    """With `approved`: whether the damaged member was allowed to get a vote."""
+    used_bytes: Number = 0
+    """With `approved`: the size of the leader's database."""
+    members: MembersAre | None = None
+    """With `admitted`: the members, including the successor."""
+
+
+class RepairAnswer(_Answer, frozen=True, tag=51):
+    """The answer to `RepairRequest`."""
+
+    verdict: RepairVerdict
 
 
 class PieceAnswer(_Answer, frozen=True, tag=10):
@@ -234,6 +257,7 @@ Answer = (
     | StatusAnswer
     | MembersAnswer
     | JoinedAnswer
+    | RepairAnswer
     | PieceAnswer
     | EventsAnswer
     | SumAnswer
@@ -378,6 +402,31 @@ class JoinRequest(WriteRequest, frozen=True, tag=12):
     version: _Text
     voter_count: Number = 0
     """The value that the node was started with, or 0 if it was started without `discover`."""
+
+
+class RepairQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """What a damaged node tells the leader about itself and its successor (see `repair.files`)."""
+
+    cluster_id: _Text
+    origin: _Text
+    old_id: _Text
+    applied: Number
+    new_id: _Text
+    address: _Text
+    release: Release
+    has_moved_files: bool
+    """Until then, the node only asks for approval, and the members don't change."""
+    voter: bool
+    voter_count: Number
+
+
+class RepairRequest(WriteRequest, frozen=True, tag=51):
+    """Sent repeatedly by a damaged node, until the leader has replaced it with its successor."""
+
+    since = 7
+    answer = RepairAnswer
+    pool = "looks"
+    question: RepairQuestion
 
 
 class BackupRequest(_Request, frozen=True, tag=13):
@@ -633,6 +682,7 @@ Request = (
     | RemovePeerRequest
     | TransferRequest
     | JoinRequest
+    | RepairRequest
     | BackupRequest
     | SupersedeRequest
     | WatchRequest

@@ -19,10 +19,9 @@ import logging
 from collections.abc import Callable
 from math import inf
 
-from replidict.errors import StorageError
 from replidict.protocol.peer_messages import DigestAt
+from replidict.raft.divergence import stop_diverged
 from replidict.raft.state import Peer, RaftState
-from replidict.storage.directory import leave_note
 
 INTERVAL = 1.0
 """How long the leader waits between comparisons, in seconds. If a follower does not answer, the leader asks again at
@@ -113,7 +112,7 @@ class DigestComparison:
                         "digests",
                         f"the members differ at entry {index} of the log, and no majority of the voters agrees: {told}."
                         " One of them has a wrong state, and nobody knows which: all go on. Compare their data, then "
-                        "remove the wrong one from the cluster and let it join anew with an empty directory",
+                        "remove the wrong one from the cluster, keep its directory, and let it join with a new one",
                         logging.ERROR,
                     )
                 return
@@ -172,7 +171,7 @@ class DigestComparison:
                 state.warn(
                     f"the digest of {who}",
                     f"{who} has diverged: its state at entry {index} of the log is not that of the majority. It stops "
-                    "when it hears that: remove it from the cluster and let it join anew with an empty directory",
+                    "when it hears that. Keep its directory, which may have the only copy of some writes: see its log",
                     logging.ERROR,
                 )
 
@@ -209,12 +208,9 @@ class DigestComparison:
     # -- stopping -----------------------------------------------------------------------------------------------------
 
     def _stop(self, index: int, mine: bytes, right: bytes) -> None:
-        state, address = self._state, self._state.own_address
-        since = f"It was the same at entry {self._same_at} still. " if self._same_at else ""
-        text = (
-            f"{address} has diverged: its state at entry {index} of the log is not that of the majority (digest "
-            f"{mine.hex()} instead of {right.hex()}). {since}It has stopped and serves nothing, and its file stays as "
-            f"it is, as evidence. To bring this node back, remove {address} from the cluster, then start it with "
-            "an empty directory and join="
+        since = f". It was the same at entry {self._same_at} still" if self._same_at else ""
+        stop_diverged(
+            self._state,
+            f"its state at entry {index} of the log is not that of the majority (digest {mine.hex()} instead of "
+            f"{right.hex()}){since}",
         )
-        raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")

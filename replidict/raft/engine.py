@@ -97,6 +97,8 @@ class Engine:
         """Set when `replicate` has something to do."""
         self.before_applying: Callable[[int, int], None] | None = None
         """Called with the index and the term of the last of the entries that are about to be applied."""
+        self.refused_by: str | None = None
+        """The address of a member that has refused this founder, because it knows an earlier node at its address."""
         self.poller = make_poller()
         """The poller that the transport and the node's wake-up pipe use."""
         self.transport = transport(self, Node(self.address), set())
@@ -495,13 +497,14 @@ class Engine:
                 f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
                 "the disk of that one was lost or replaced, and this node would be a second cluster under the same "
                 "name. It has stopped; what was written to it is in this directory alone. To come back, remove "
-                f"{self.address} from the cluster, by way of {witness}, then start this node with an empty directory "
+                f"{self.address} from the cluster, by way of {witness}, then start this node with a new directory "
                 "and join="
             )
             # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
             # member connects to it to report the conflict again.
             raise StorageError(f"{self.store.name}: {text}{leave_note(self.state.directory, text)}")
         if members.index == 0 and not self.log.last_index:
+            self.refused_by = witness
             self.elections.abstain(until=inf)
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight
 

@@ -33,6 +33,7 @@ from replidict.errors import StorageError
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
+from replidict.raft.divergence import check_snapshot
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
@@ -278,6 +279,12 @@ class InstallSnapshot:
 
     # -- follower ---------------------------------------------------------------------------------------------------
 
+    @property
+    def received(self) -> tuple[int, int] | None:
+        """How many bytes of a snapshot have arrived and how many it has, or None if there is none. Thread-safe."""
+        incoming = self._incoming
+        return None if incoming is None else (incoming.offset, incoming.message.total_bytes)
+
     def on_snapshot_piece(self, peer: Peer, message: SnapshotPiece) -> None:
         """Follower: handle a piece of a snapshot (figure 13, InstallSnapshot)."""
         state = self._state
@@ -358,6 +365,7 @@ class InstallSnapshot:
             self._answer(peer, message)
             return
         if not self._already_in_log(message.last_index, message.last_term):
+            check_snapshot(state, self._machine, loaded)
             self._outbox.commit_and_send()
             try:
                 state.store.install(f"{incoming.path.absolute().as_uri()}?mode=ro")

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 import msgspec
 from pysyncobj.node import Node
 
-from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, Message, SnapshotReply
+from replidict.raft.divergence import check_conflict
 from replidict.raft.state import LEADER, Peer, RaftState
 
 # -- outbox -----------------------------------------------------------------------------------------------------------
@@ -213,12 +213,7 @@ class ReplicatedLog:
         """Remove the entry at `index` and all later ones, because they conflict with the leader's log (figure 2,
         AppendEntries rule 3). Raises `StorageError` if one of them is committed."""
         state = self._state
-        if index <= state.commit_index:
-            raise StorageError(
-                f"{state.store.name}: the leader's log differs from entry {index} on, which is committed here up to "
-                f"{state.commit_index}. One of the two has lost or altered its data; this node stops. Compare the "
-                "nodes' files, and rebuild the wrong one from an empty directory."
-            )
+        check_conflict(state, index)
         state.log.truncate(index)
         if state.configurations.cut(index):
             self.follow_configuration()

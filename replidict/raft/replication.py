@@ -9,6 +9,7 @@ from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Entry, Propose, ProposeRefused
 from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.divergence import check_conflict
 from replidict.raft.elections import Elections
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.outbox import Outbox, ReplicatedLog
@@ -363,6 +364,7 @@ class Follower:
         log = state.log
         # Entries that were already deleted from this log are committed, so they need no comparison.
         if message.prev_index >= log.start.index and log.term_at(message.prev_index) != message.prev_term:
+            check_conflict(state, message.prev_index)
             return None
         for position, entry in enumerate(message.entries):
             if entry.index <= log.start.index:

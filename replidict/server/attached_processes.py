@@ -235,6 +235,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
             self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
             return
+        own_ids = "", identity.node_id, node.last_repair.old_id
         if message.version != msg.VERSION:
             why = (
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
@@ -243,7 +244,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         elif process.release.level < max(node.machine.level, OLDEST.level):
             why = too_old(process.release)
         # The cluster id is empty if the process attached before the node became a member.
-        elif message.node_id not in ("", identity.node_id) or message.cluster_id not in ("", identity.cluster_id):
+        elif message.node_id not in own_ids or message.cluster_id not in ("", identity.cluster_id):
             why = (
                 f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
                 "more. Open the dict again"

@@ -13,6 +13,7 @@ import os
 import random
 import time
 import uuid
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -29,7 +30,7 @@ from replidict.archive.urls import place_at
 from replidict.client import Client
 from replidict.copy.dict_copy import STUCK_POLL
 from replidict.copy.runner import ThreadRunner, open_runners
-from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
+from replidict.errors import ClosedError, DamagedStorageError, ReplidictError, SecurityError, StorageError, removed
 from replidict.machine.codec import Codec
 from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
 from replidict.node.archiving import Archiving
@@ -45,6 +46,7 @@ from replidict.protocol.member_names import MOVING_LEVEL, without_id
 from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
+from replidict.repair.running import MemberFile
 from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
 from replidict.runtime.logging_thread import Logger
@@ -59,6 +61,7 @@ from replidict.server.discovery import Discovery
 from replidict.server.founding_guard import FoundingGuard
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
 from replidict.server.local_clients import LocalClients
+from replidict.server.repairing import Repairer
 from replidict.server.request_handler import RequestHandler, remove_unsent_backups
 from replidict.server.supersede_notifier import supersede_notifiers
 from replidict.status import Status
@@ -127,7 +130,8 @@ class NodeRunner(ThreadRunner):
         """Open the node in a locked directory, listen for other nodes, and start the threads.
 
         The directory is released when the node stops, or if the node can't be opened. If the directory is empty, the
-        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background.
+        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background. If
+        the directory is damaged, it is repaired first.
 
         Args:
             directory: The locked directory.
@@ -152,39 +156,10 @@ class NodeRunner(ThreadRunner):
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
-            # Without a network or attached processes, nobody needs old log entries.
-            serves_programs = security is not None or shared
-            log_retain = options.log_retain if serves_programs else 0
-            store = self._open_store(settings, security, join, log_retain, cleanup)
-            network = NoTransport if security is None else _network(store, settings, security, cleanup)
-            self.node = self.copy = RaftNode(
-                store,
-                codec=codec,
-                options=options,
-                transport=network,
-                clock=clock,
-                rng=random.Random(),
-                background=Workers(f"{OWN_THREADS}snapshot", 1),
-                snapshot_directory=directory.path,
-                leader_priority=settings.leader_priority,
-                voter_count=None if settings.discover is None else settings.voter_count,
-                voter=settings.voter or settings.discover is None,
-                zone=settings.zone or "",
-                node_id_at=None if security is None else partial(_node_id_at, security),
-                wake=self._wake,
-                boot_id=boot_id(),
-                memory=memory_limit(),
-                serves_programs=serves_programs,
-            )
-            self.address, self.path = store.identity.address, directory.path
-            self._check_founders(settings.founders)
-            self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
-            self.backups = Backups(self.node, self.directory.path)
-            self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)
-            self.history = LocalHistory(self.node, self.directory.path, self._automatic, options)
-            cleanup.callback(self.history.stop)
-            self.node.recover()
-            self.history.begin()
+            if (listed := settings.discover) is not None and (listed or source is None):
+                source = listed.copy
+            load = partial(self._load_node, settings, security, join, codec, shared)
+            cleanup.push(_load_or_repair(load, Repairer(directory, settings, security, source)))
             self.file_check = FileCheck(
                 self.node, self.backups, self.history, self.path, options.scrub_bytes_per_second
             )
@@ -213,10 +188,9 @@ class NodeRunner(ThreadRunner):
                 self._helpers.append(self._archiving)
                 guard = FoundingGuard(place_at(settings.archive), advice)
             if security is not None:
-                self._helpers += supersede_notifiers(self.node, security, store.recovered)
-                if (listed := settings.discover) is not None:
-                    given = listed.copy if listed or source is None else source
-                    discovery = Discovery(self.node, security, given, settings.voter, settings.voter_count, guard)
+                self._helpers += supersede_notifiers(self.node, security, self.node.store.recovered)
+                if source is not None:
+                    discovery = Discovery(self.node, security, source, settings.voter, settings.voter_count, guard)
                     self._helpers.append(discovery)
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
@@ -256,6 +230,50 @@ class NodeRunner(ThreadRunner):
         is about to exit, so it lets the newcomer in."""
         if self._node_process is None or self._node_process.users():
             self.node.store.check_files()
+
+    def _load_node(
+        self, settings: NodeSettings, security: Security | None, join: Joiner | None, codec: Codec, shared: bool
+    ) -> ExitStack:
+        """Read and check the node's files. Returns what to undo if the node can't be opened after all."""
+        directory, options = self.directory, settings.options
+        with ExitStack() as cleanup:
+            cleanup.callback(self._helpers.clear)
+            # Without a network or attached processes, nobody needs old log entries.
+            serves_programs = security is not None or shared
+            log_retain = options.log_retain if serves_programs else 0
+            store = self._open_store(settings, security, join, log_retain, cleanup)
+            network = NoTransport if security is None else _network(store, settings, security, cleanup)
+            self.node = self.copy = RaftNode(
+                store,
+                codec=codec,
+                options=options,
+                transport=network,
+                clock=clock,
+                rng=random.Random(),
+                background=Workers(f"{OWN_THREADS}snapshot", 1),
+                snapshot_directory=directory.path,
+                leader_priority=settings.leader_priority,
+                voter_count=None if settings.discover is None else settings.voter_count,
+                voter=settings.voter or settings.discover is None,
+                zone=settings.zone or "",
+                node_id_at=None if security is None else partial(_node_id_at, security),
+                wake=self._wake,
+                boot_id=boot_id(),
+                memory=memory_limit(),
+                serves_programs=serves_programs,
+            )
+            self.address, self.path = store.identity.address, directory.path
+            self._check_founders(settings.founders)
+            self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
+            self.backups = Backups(self.node, self.directory.path)
+            self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)
+            self.history = LocalHistory(self.node, self.directory.path, self._automatic, options)
+            cleanup.callback(self.history.stop)
+            if security is not None:
+                self.node.member_file = MemberFile(self.node.engine)
+            self.node.recover()
+            self.history.begin()
+            return cleanup.pop_all()
 
     def _open_store(
         self,
@@ -469,6 +487,17 @@ class NodeRunner(ThreadRunner):
         self.history.stop()
         self.file_check.stop()
         _of_parents.append(self.node)
+
+
+def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitStack:
+    """Load a node. If its files are damaged, load its successor instead."""
+    repairer.resume()
+    try:
+        return load()
+    except DamagedStorageError as damage:
+        finding = damage.finding  # the traceback would keep a half-loaded dict in memory
+    repairer.repair(finding)
+    return load()
 
 
 def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:

@@ -86,6 +86,7 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     msg.RemovePeerRequest: _only_trusted("remove members"),
     msg.TransferRequest: _only_trusted("transfer leadership"),
     msg.JoinRequest: _only_trusted("join the cluster"),
+    msg.RepairRequest: _only_trusted("replace a damaged member"),
     msg.DiscoverRequest: _only_trusted("found or join a cluster"),
     msg.SupersedeRequest: _only_trusted("replace the cluster"),
     msg.BackupRequest: _only_trusted("back up"),

@@ -311,6 +311,7 @@ class RequestHandler:
             msg.RemovePeerRequest: self._remove_peer,
             msg.TransferRequest: self._transfer,
             msg.JoinRequest: self._admit,
+            msg.RepairRequest: self._repair,
             msg.DiscoverRequest: lambda request, _: node.call_and_wait(partial(answer_to, request, node)),
             msg.SupersedeRequest: lambda request, _: take_notice(node, request),
             msg.BackupRequest: self._backup,
@@ -664,6 +665,15 @@ class RequestHandler:
             request.id, self._node.store.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
+
+    def _repair(self, request: msg.RepairRequest, call: _Call) -> Answer:
+        question = request.question
+        check_id("new_id", question.new_id)
+        member_of(question.address)
+        self._cluster.check_address(question.address)
+        return msg.RepairAnswer(
+            request.id, self._node.call_and_wait(partial(self._node.repair_coordinator.answer, question))
+        )
 
     # -- access tokens ------------------------------------------------------------------------------------------------
 

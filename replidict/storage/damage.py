@@ -29,7 +29,18 @@ def damaged(file: Path, what: str) -> DamagedStorageError:
     """Return the error for a node's database. `what` describes the damage."""
     finding = f"{file}: {what}"
     error = DamagedStorageError(
-        f"{finding}. The file is damaged, and this node will not use it. {damage_advice(file.parent)}"
+        f"{finding}. The file is damaged, and this node will not use it. A member of a healthy cluster repairs itself "
+        f"when it is restarted. {damage_advice(file.parent)}"
+    )
+    error.finding = finding
+    return error
+
+
+def unrepaired(directory: Path, finding: str, why: str) -> DamagedStorageError:
+    """Return the error for a node that can't be opened. `why` says what prevents a repair."""
+    error = DamagedStorageError(
+        f"{finding}. The file is damaged, and this node will not use it. It can't repair itself, because {why}. "
+        f"{damage_advice(directory)}"
     )
     error.finding = finding
     return error
@@ -40,9 +51,8 @@ def damage_advice(directory: Path) -> str:
     paths = shlex.join([str(directory), f"{directory.absolute()}-restored"])
     return (
         f"Keep the directory. If this is the only node, `replidict restore {paths}` saves the most, and says if "
-        "anything is missing. If other members have the data, remove it from the cluster and let it join again with an "
-        "empty directory. Never give a member an older file back: it would forget votes and entries that others count "
-        "on."
+        "anything is missing. To replace a member by hand, remove it from the cluster and let it join again with a new "
+        "directory. Never give a member an older file back: it would forget votes and entries that others count on."
     )
 
 

@@ -45,6 +45,9 @@ DIVERGED = "diverged"
 the other members; its database diverged from its state in memory; it lost its disk and then founded its cluster a
 second time; or it is a copy. See `leave_note`."""
 
+JOINING = "joining"
+"""Has the id of a node that is about to join a cluster. Such a directory never founds one."""
+
 A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
 
@@ -103,7 +106,7 @@ class Directory:
         """The path of the node's SQLite file."""
         self.mark = self.path / high_water_mark.NAME
         """The path of the file that `HighWaterMark` writes."""
-        self.joining = self.path / "joining"
+        self.joining = self.path / JOINING
         """The path of the file that stores the node's id while the node is joining a cluster."""
         self.superseded = self.path / SUPERSEDED
         """The path of the file `SUPERSEDED`."""
@@ -142,6 +145,13 @@ class Directory:
         write_atomically(self.joining, node_id)
         return node_id
 
+    def check_notes(self) -> None:
+        """Raise `RemovedError` if the node was superseded, or `StorageError` if it has diverged."""
+        if self.superseded.exists():
+            raise RemovedError(f"{self.path} must not be opened again. {read_note(self.superseded)}")
+        if (diverged := self.path / DIVERGED).exists():
+            raise StorageError(f"{self.path} must not be opened again. {read_note(diverged)}")
+
     def create_database(
         self, address: str, begin: Callable[[], InitialState], fill: Callable[[sqlite3.Connection], None] | None = None
     ) -> bool:
@@ -154,18 +164,15 @@ class Directory:
         """
         file = self.file
         wal = Path(f"{file}-wal")
-        if self.superseded.exists():
-            raise RemovedError(f"{self.path} must not be opened again. {read_note(self.superseded)}")
-        if (diverged := self.path / DIVERGED).exists():
-            raise StorageError(f"{self.path} must not be opened again. {read_note(diverged)}")
+        self.check_notes()
         if file.exists():
             return False
         for left in (wal, self.mark):
             if left.exists():
-                raise DamagedStorageError(
-                    f"{file} is missing, but {left.name} is there: the node's data was partly removed. Put the file "
-                    f"back if you still have it. {damage_advice(self.path)}"
-                )
+                finding = f"{file} is missing, but {left.name} is there: the node's data was partly removed"
+                damage = DamagedStorageError(f"{finding}. {damage_advice(self.path)}")
+                damage.finding = finding
+                raise damage
         restoring = self.path / f"{FILE_NAME}.restoring"
         if fill is None and restoring.exists():
             raise StorageError(

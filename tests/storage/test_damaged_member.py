@@ -1,16 +1,19 @@
-"""Whichever of a member's files is damaged, the member is intact or refuses to start (guarantee: Fail-stop).
+"""Whichever of a member's files is damaged, the member is intact, or is repaired. Without healthy peers, it refuses to
+start instead (guarantee: Fail-stop).
 
-`REPLIDICT_DAMAGE_SEEDS` sets how often each kind of damage is done to each file.
+`REPLIDICT_DAMAGE_SEEDS` sets how often each kind of damage is done to each file. If it is above 1, every damage that
+is noticed is also repaired, instead of one for each kind of finding.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -22,6 +25,7 @@ from replidict.node import backups
 from replidict.storage.directory import FILE_NAME
 from replidict.version import LEVEL
 from tests.support.clusters import STEADY, cluster, node_of, open_member, standing_still, wait_until
+from tests.support.repairs import wait_for_voters
 from tests.support.storage import FRAME, WAL, in_memory, rig, written
 
 SEEDS = int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1"))
@@ -36,6 +40,13 @@ def files_in(directory: Path, read: Callable[[Path], bytes] = Path.read_bytes) -
         with suppress(FileNotFoundError):  # the history's thread has renamed it
             files[str(path.relative_to(directory))] = read(path)
     return files
+
+
+def put_files(directory: Path, files: Files) -> None:
+    shutil.rmtree(directory)
+    for name, data in files.items():
+        (directory / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (directory / name).write_bytes(data)
 
 
 @contextmanager
@@ -58,22 +69,32 @@ def noting_syncs(directory: Path) -> Iterator[dict[int, bytes]]:
 
 @dataclass
 class Member:
-    """The first of three members. Its peers are gone, so they can't give it back what it loses."""
+    """The first of three members, all of which are stopped."""
 
     path: Path
     addresses: list[str]
     content: dict[str, bytes]
     files_after: dict[str, Files]
+    peers: dict[Path, Files]
 
     def start_with(self, files: Files) -> tuple[Any, ...]:
-        """Start the member with these files. Returns its dict, identity, vote and log, or raises `StorageError`."""
-        shutil.rmtree(self.path)
-        for name, data in files.items():
-            (self.path / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self.path / name).write_bytes(data)
-        open_member(self.path.parent, self.addresses, 0, options=STEADY).close()
+        """Start the member alone, so that it can't get back what these files lack. Returns its dict, identity, vote and
+        log, or raises `StorageError`."""
+        put_files(self.path, files)
+        open_member(self.path.parent, self.addresses, 0, options=replace(STEADY, repair=False)).close()
         with rig(self.path) as stored:
             return stored.content(), stored.store.identity, stored.everything()
+
+    def check_repair(self, files: Files) -> None:
+        """Start the member with these files beside its healthy peers. It must become a voter with all the data."""
+        for path, content in (self.peers | {self.path: files}).items():
+            put_files(path, content)
+        with ExitStack() as stack:
+            for number in (2, 1, 0):
+                d = stack.enter_context(open_member(self.path.parent, self.addresses, number, timeout=60))
+            assert dict(d) == self.content
+            assert d.status().repaired_at is not None
+            wait_for_voters(d)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +123,8 @@ def member() -> Iterator[Member]:
                 killed = files_in(path)
                 cut = files_in(path, lambda file: synced.get(file.stat().st_ino, b""))
             cut |= {name: killed[name] for name in (FILE_NAME, WAL)}  # SQLite has synced these itself
-        yield Member(path, addresses, content, {"close": files_in(path), "kill": killed, "power cut": cut})
+        peers = {peer: files_in(peer) for peer in (root / "n1", root / "n2")}
+        yield Member(path, addresses, content, {"close": files_in(path), "kill": killed, "power cut": cut}, peers)
 
 
 def damaged_versions(name: str, data: bytes) -> Iterator[tuple[str, bytes | None]]:
@@ -144,7 +166,7 @@ def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
 
 
 @pytest.mark.parametrize("ending", ["close", "kill", "power cut"])
-def test_a_damaged_member_is_intact_or_refuses(member: Member, ending: str) -> None:
+def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> None:
     """Each file is flipped, zeroed, truncated and removed. A member that starts has forgotten nothing, unless the
     damage follows a power cut and looks like a torn write."""
     files = member.files_after[ending]
@@ -152,16 +174,22 @@ def test_a_damaged_member_is_intact_or_refuses(member: Member, ending: str) -> N
     assert intact[0] == member.content
     needed = set()
     unnoticed = []
+    findings = set()
     for name, data in files.items():
         others = {other: files[other] for other in files if other != name}
         for damage, left in damaged_versions(name, data):
             allowed = [intact]
             if ending == "power cut" and name == WAL and (torn := as_if_torn(data, left)):
                 allowed.append(member.start_with(others | {WAL: torn}))
+            damaged = others if left is None else others | {name: left}
             try:
-                if member.start_with(others if left is None else others | {name: left}) not in allowed:
+                if member.start_with(damaged) not in allowed:
                     unnoticed.append(f"{name}: {damage}")
-            except StorageError:
+            except StorageError as error:
                 needed.add(name)
+                finding = re.sub(r"\d+", "", str(error))
+                if SEEDS > 1 or finding not in findings:
+                    findings.add(finding)
+                    member.check_repair(damaged)
     assert not unnoticed, "\n".join(unnoticed)
     assert needed == {FILE_NAME, WAL} & files.keys(), "a member can do without its other files"

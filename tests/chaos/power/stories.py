@@ -10,6 +10,7 @@ from contextlib import suppress
 from replidict import RemovedError, ReplicatedDict
 from replidict.archive.node_files import SNAPSHOTS
 from replidict.node import backups
+from replidict.repair.files import DAMAGED, MEMBER
 from replidict.storage import journal, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
@@ -18,6 +19,7 @@ from replidict.version import LEVEL, OLDEST
 from tests.chaos.power.ledger import Ledger
 from tests.chaos.power.story import TIMEOUT, Story, wait_until_archived
 from tests.support.clusters import Dict, leader_of, node_of, wait_until
+from tests.support.repairs import damage_database
 
 MANY = GATHER_ENTRIES + 20
 """After this many writes, a node has updated its state table and compacted its log."""
@@ -281,6 +283,38 @@ class Join(Story):
         self.check_nodes(ledger, [0, 1, 2] if ledger.has_begun("second join") else [0, 1])
 
 
+class Repair(Cluster):
+    """One of three founders is damaged, and repairs itself."""
+
+    weight = 2
+
+    def acts(self):
+        return [self.damage, self.repair]
+
+    def damage(self) -> Iterator[str]:
+        nodes = [self.open(number) for number in range(3)]
+        wait_until(lambda: (self.path(0) / MEMBER).exists(), "the node can repair itself")
+        self.write(nodes[0], "small", MANY)
+        nodes[0].close()
+        damage_database(self.path(0))
+        self.write(nodes[1], "key", 3)
+        yield from ()
+
+    def repair(self) -> Iterator[str]:
+        other, _ = self.open(1), self.open(2)
+        other.barrier()
+        yield "repair"
+        d = self.open(0)
+        yield "catching up"
+        self.write(d, "key", 5)
+        wait_until(lambda: all(member.voter for member in d.members()), "all nodes vote")
+
+    def check(self, ledger, rng):
+        d = self.check_nodes(ledger, [1, 2], [0])
+        wait_until(lambda: sum(member.voter for member in d.members()) == 3, "all nodes vote")
+        assert (self.path(0) / DAMAGED / FILE_NAME).exists(), "the damaged database is gone"
+
+
 class Recover(Story):
     """`recover` makes a new cluster from two disks of a killed one."""
 
@@ -321,5 +355,5 @@ class Recover(Story):
 
 STORIES = {
     story.__name__.lower(): story
-    for story in (Single, Large, Upgrade, Snapshots, Copies, Cluster, Discovery, Join, Recover)
+    for story in (Single, Large, Upgrade, Snapshots, Copies, Cluster, Discovery, Join, Repair, Recover)
 }

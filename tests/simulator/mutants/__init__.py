@@ -41,6 +41,7 @@ from tests.simulator.mutants import (
     members,
     partial_copies,
     quotas,
+    repairs,
     state,
     watches,
 )
@@ -64,6 +65,7 @@ __all__ = [
     "members",
     "partial_copies",
     "quotas",
+    "repairs",
     "state",
     "watches",
     "without",

@@ -1,0 +1,48 @@
+"""Stops a node whose intact, committed data differs from the cluster's.
+
+Raft rules that out, unless a member has forgotten what it acknowledged, for instance because its virtual machine was
+rolled back. This node may then have the only copy of some writes. So it is not repaired, and a note keeps it from
+starting again, which would let a later snapshot overwrite them.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import NoReturn
+
+from replidict.errors import StorageError
+from replidict.machine import term_ids
+from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.raft.state import RaftState
+from replidict.storage.directory import leave_note
+
+
+def stop_diverged(state: RaftState, finding: str) -> NoReturn:
+    """Leave the note, and raise `StorageError`. `finding` says how this node differs."""
+    address = state.own_address
+    paths = shlex.join([str(state.directory), f"{state.directory}-restored"])
+    text = (
+        f"{address} has diverged: {finding}. It has stopped and serves nothing. Keep its directory, which may have the "
+        f"only copy of some writes: `replidict restore {paths}` makes a dict of it that you can compare with the "
+        f"cluster's. To bring this node back, remove {address} from the cluster, then start it with a new directory "
+        "and join="
+    )
+    raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")
+
+
+def check_conflict(state: RaftState, index: int) -> None:
+    """Stop the node if the entry at `index`, which the leader's log doesn't have, is committed."""
+    if index <= state.commit_index:
+        stop_diverged(
+            state,
+            f"the leader's log differs from entry {index} on, which is committed here up to {state.commit_index}",
+        )
+
+
+def check_snapshot(state: RaftState, machine: StateMachine, snapshot: LoadedState) -> None:
+    """Stop the node if a later snapshot doesn't continue the log that this node has applied. That can't be told if the
+    snapshot is more than `term_ids.KEPT` terms ahead."""
+    index = state.last_applied
+    theirs = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW)).at(index)
+    if index and theirs not in (None, machine.term_ids.at(index)):
+        stop_diverged(state, f"the leader's snapshot lacks entry {index} of the log, which is committed here")

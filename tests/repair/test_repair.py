@@ -1,0 +1,274 @@
+"""A damaged member is restarted with its usual arguments: it repairs itself, or says why not (guarantee: Fail-stop)."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from unittest import mock
+
+import pytest
+
+from replidict import Options, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict.raft.replication import Replication
+from replidict.repair import steps
+from replidict.repair.files import DAMAGED, MEMBER, REPAIR
+from replidict.storage import disk_space
+from replidict.storage.directory import DIVERGED, FILE_NAME, SUPERSEDED
+from replidict.transport import unix
+from tests.support import serving
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.repairs import damage_database, wait_for_voters
+from tests.support.wire import SECRET, Certificates
+
+VALUE = "a value that is easy to find in the file"
+
+
+class Trio(ExitStack):
+    """Three members with one key. The last one, in `path`, is stopped."""
+
+    def __init__(self, root, way="peers", **arguments):
+        super().__init__()
+        self.root = root
+        self.way = way
+        self.arguments = arguments
+        self.addresses = free_addresses(3)
+        self.path = root / "n2"
+
+    def __enter__(self):
+        self.first, self.second, last = map(self.open, range(3))
+        last["key"] = VALUE
+        wait_for_voters(last)
+        if "options" not in self.arguments:
+            wait_until((self.path / MEMBER).exists, "the member can repair itself")
+        last.close()
+        self.first.barrier()
+        return self
+
+    def open(self, number=2, **changes):
+        own = self.addresses[number]
+        ways = {
+            "peers": [each for each in self.addresses if each != own],
+            "join": self.addresses[0] if number else None,
+            "discover": self.addresses,
+        }
+        arguments = {"address": own, self.way: ways[self.way], "timeout": 60} | self.arguments | changes
+        return self.enter_context(ReplicatedDict(self.root / f"n{number}", **arguments))
+
+    def files(self):
+        return {path: path.read_bytes() for path in self.path.rglob("*") if path.is_file()}
+
+    def refuses(self, why, error=StorageError, **changes):
+        before = self.files()
+        with pytest.raises(error, match=why):
+            self.open(**changes)
+        assert self.files() == before
+
+
+@pytest.fixture
+def trio(tmp_path):
+    with Trio(tmp_path) as trio:
+        yield trio
+
+
+@contextmanager
+def writing(d):
+    """Keep writing, and fail if a write does."""
+    over = threading.Event()
+
+    def write():
+        while not over.wait(0.005):
+            d[f"load/{len(d)}"] = 0
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            yield
+        finally:
+            over.set()
+        writer.result()
+
+
+@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("way", ["peers", "join", "discover"])
+def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
+    """It ends as a voter with all the data, and keeps its damaged files. Other members' callers notice nothing."""
+    caplog.set_level(logging.INFO, "replidict")
+    protection = {"tls": Certificates(tmp_path).good} if way == "join" else {"secret": SECRET}
+    with Trio(tmp_path, way, **protection) as trio:
+        file = trio.path / FILE_NAME
+        file.write_bytes(file.read_bytes().replace(b"easy", b"Easy"))
+        began = time.time()
+        with writing(trio.first):
+            d = trio.open(share=share)
+            assert d["key"] == VALUE
+            wait_for_voters(d)
+        d.barrier()
+        assert d.snapshot() == trio.first.snapshot()
+        assert b"Easy" in (trio.path / DAMAGED / FILE_NAME).read_bytes()
+        assert trio.first.status().repaired_at is None
+        assert began <= (repaired_at := d.status().repaired_at) <= time.time()
+        lines = "This node repairs itself", "is being repaired", "has the dict again"
+        wait_until(lambda: all(line in caplog.text for line in lines), "the log tells of the repair")
+        d.close()
+        assert trio.open().status().repaired_at == repaired_at
+
+
+@pytest.mark.slow
+def test_serve_repairs_a_lost_log(tmp_path):
+    """The same command brings the node back, and its metrics show the repair."""
+    with serving.three(tmp_path) as (nodes, urls):
+        serving.curl("-X", "PUT", "-d", "42", f"{urls[0]}/kv/key?timeout=60")
+        wait_until(lambda: len(list(tmp_path.rglob(MEMBER))) == 3, "the members can repair themselves")
+        nodes[2].end(signal.SIGKILL)
+        max(tmp_path.rglob(f"{FILE_NAME}-wal")).unlink()
+        nodes[2].start()
+        serving.is_ready(urls[2])
+        assert serving.status(urls[2])["keys"] == 1
+        wait_until(lambda: all(each["voter"] for each in serving.members(urls[2])), "all members vote")
+        assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")
+
+
+def test_an_attached_program_outlives_the_repair(trio):
+    """Its node process dies, and the next one finds damage."""
+    d = trio.open(share=True)
+    d["before"] = 1
+    with unix.call(trio.path) as sock:
+        _, node_process = unix.peer_of(sock)
+    os.kill(node_process, signal.SIGSTOP)
+    damage_database(trio.path)
+    os.kill(node_process, signal.SIGKILL)
+    d["after"] = 2
+    assert dict(d) == {"key": VALUE, "before": 1, "after": 2}
+    wait_until(lambda: d.status().repaired_at is not None, "the status shows the repair")
+
+
+def test_a_member_is_repaired_at_a_new_address(tmp_path):
+    """A restarted container often has one."""
+    with Trio(tmp_path, "discover") as trio:
+        damage_database(trio.path)
+        d = trio.open(address=free_addresses(1)[0])
+        assert d["key"] == VALUE
+        wait_for_voters(d)
+
+
+def test_reads_wait_until_the_dict_is_back(trio):
+    """That also holds after a restart, and even if the record of the repair is damaged."""
+    damage_database(trio.path)
+    send = Replication._send_entries
+
+    def to_others(self, peer, now):
+        return peer.address != trio.addresses[2] and send(self, peer, now)
+
+    with mock.patch.object(Replication, "_send_entries", to_others):
+        trio.open().close()
+        (trio.path / REPAIR).write_text("damaged")
+        d = trio.open(timeout=0.1)
+        for read in (len, dict, lambda d: d.get("key"), lambda d: "key" in d):
+            with pytest.raises(ReadTimeout, match="is being repaired"):
+                read(d)
+    assert d.wait_ready(60)
+    assert d["key"] == VALUE
+
+
+def test_an_interrupted_repair_never_founds_a_cluster(trio):
+    """It continues with the usual arguments, even if the old member was removed meanwhile."""
+    damage_database(trio.path)
+    with mock.patch.object(steps, "NODE_FILES", (FILE_NAME, None)), pytest.raises(TypeError):
+        trio.open()
+    trio.refuses("without peers=.*next start continues", peers=[])
+    trio.first.remove_peer(trio.addresses[2])
+    d = trio.open()
+    assert d["key"] == VALUE
+    wait_for_voters(d)
+
+
+def test_what_a_node_refuses_by_itself(trio):
+    """Each refusal says why and what to do, and changes no file."""
+    damage_database(trio.path)
+    trio.refuses(r"Options\(repair=False\). Leave that out", options=Options(repair=False))
+    trio.refuses("without peers=, join= or discover=.*name one with join=", peers=[])
+    trio.refuses("Use its own address", address=free_addresses(1)[0])
+    reserve_of = disk_space.reserve_of
+    with mock.patch.object(disk_space, "reserve_of", lambda path: (0, 0) if path == trio.path else reserve_of(path)):
+        trio.refuses("no room for another copy.*Make room")
+    member = trio.path / MEMBER
+    member.write_bytes(member.read_bytes().replace(b"127", b"128"))
+    trio.refuses("identity is missing or damaged.*replace a member by hand")
+
+
+def test_what_is_not_damage_is_not_repaired(trio):
+    """A newer release's file is refused as before. So is a diverged or superseded directory, even if it is damaged."""
+    with (trio.path / FILE_NAME).open("r+b") as file:
+        file.seek(60)
+        file.write((99).to_bytes(4))
+    trio.refuses("a newer release")
+    damage_database(trio.path)
+    for note, error in ((DIVERGED, StorageError), (SUPERSEDED, RemovedError)):
+        (trio.path / note).touch()
+        trio.refuses("must not be opened again", error)
+
+
+def test_a_repair_needs_level_7(tmp_path):
+    """A cluster that can still be rolled back behaves like release 0.6.0."""
+    with Trio(tmp_path, options=Options(max_feature_level=6)) as trio:
+        damage_database(trio.path)
+        trio.refuses("feature level 7")
+
+
+def test_a_repair_needs_a_healthy_majority(trio):
+    """With two of three members damaged, neither gives up its files."""
+    trio.second.close()
+    damage_database(trio.root / "n1")
+    damage_database(trio.path)
+    with ThreadPoolExecutor(1) as pool:
+        second = pool.submit(trio.open, 1, timeout=1)
+        trio.refuses("no leader has agreed.*replidict recover", timeout=1)
+        assert isinstance(second.exception(), StorageError)
+
+
+def test_a_removed_member_is_not_repaired(trio):
+    """Damage is no way back into the cluster."""
+    trio.first.remove_peer(trio.addresses[2])
+    damage_database(trio.path)
+    trio.refuses("probably removed", timeout=3)
+
+
+def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
+    """Their empty cluster has the same id and addresses."""
+    for number, d in enumerate((trio.first, trio.second)):
+        d.close()
+        shutil.rmtree(trio.root / f"n{number}")
+    assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
+    damage_database(trio.path)
+    trio.refuses("founded anew.*only copy", timeout=3)
+
+
+def test_one_repair_a_day(trio, monkeypatch):
+    """A second damage calls for new hardware. A later repair keeps the files of both."""
+    damage_database(trio.path)
+    with trio.open() as d:
+        assert d["key"] == VALUE
+    damage_database(trio.path)
+    trio.refuses("less than a day ago.*new hardware")
+    monkeypatch.setattr(steps, "REST", 0.0)
+    assert trio.open()["key"] == VALUE
+    assert len(list((trio.path / DAMAGED).rglob(FILE_NAME))) == 2
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
+    """It is not repaired, because its volume may just not be mounted."""
+    shutil.rmtree(trio.path)
+    d = trio.open(share=share)
+    wait_until(lambda: d.status().waiting_for is not None, "a peer has refused it")
+    for call in (lambda: d.set("key", 1, timeout=0.2), lambda: d.barrier(timeout=0.2)):
+        with pytest.raises(ReplidictError, match=r"empty directory.*not mounted.*remove .* join=") as raised:
+            call()
+        assert "majority" not in str(raised.value)
+    assert d.status().repaired_at is None

@@ -1,0 +1,150 @@
+"""Mutants of `repair.steps`, `repair.leader` and `raft.divergence`."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from replidict.node.raft_node import RaftNode
+from replidict.protocol.client_messages import RepairVerdict
+from replidict.protocol.peer_messages import RemoveMember
+from replidict.raft import divergence, install_snapshot
+from replidict.repair import steps
+from replidict.repair.leader import RepairCoordinator
+from tests.simulator import repair_scenarios as scenarios
+from tests.simulator.mutants.mutant import Replacements, mutant
+
+
+def _as_if(fields):
+    """Make the leader check its data as if the question had the fields that `fields` returns."""
+
+    def lacks_data(self, question, name):
+        return original(self, replace(question, **fields(self)), name)
+
+    original = RepairCoordinator._lacks_data
+    return RepairCoordinator, "_lacks_data", lacks_data
+
+
+@mutant("repair leader 1", scenario=scenarios.a_cluster_that_was_founded_anew_repairs_nobody)
+def repair_only_within_the_origin() -> Replacements:
+    """The last copy of the data gives way to the empty cluster of two wiped founders."""
+    yield _as_if(lambda leader: {"origin": leader._origin()})
+
+
+@mutant("repair leader 1", scenario=scenarios.a_cluster_that_is_behind_repairs_nobody)
+def repair_only_from_newer_data() -> Replacements:
+    """The last copy of some writes gives way to a cluster that was rolled back."""
+    yield _as_if(lambda leader: {"applied": 0})
+
+
+@mutant("repair leader 1", scenario=scenarios.a_removed_member_stays_out)
+def repair_only_listed_nodes() -> Replacements:
+    """A removed member comes back by being damaged."""
+    yield _as_if(lambda leader: {"has_moved_files": True})
+
+
+@mutant("repair leader 2", scenario=scenarios.a_repair_needs_a_majority_without_the_member, nodes=2)
+def confirm_without_the_damaged_member() -> Replacements:
+    """A node gives up its files although the cluster can't do without it."""
+    yield RepairCoordinator, "_is_confirmed", lambda *_: True
+
+
+@mutant("repair leader 3", scenario=scenarios.another_node_answers_the_callback)
+def call_the_damaged_node_back() -> Replacements:
+    """A node replaces a member whose address it doesn't have."""
+    yield RepairCoordinator, "_callback_failure", lambda *_: None
+
+
+@mutant("repair leader 3", scenario=scenarios.a_damaged_copy_expels_nobody)
+def replace_no_running_node() -> Replacements:
+    """A damaged copy expels the healthy original."""
+    yield RepairCoordinator, "_is_running", lambda *_: False
+
+
+@mutant("repair leader 4", scenario=scenarios.a_late_question_spares_the_successor)
+def remove_by_node_id() -> Replacements:
+    """A late question removes the successor, which has the same address."""
+
+    def by_address(self, question):
+        return answer(
+            self, replace(question, old_id=self._state.members.node_ids.get(question.address, question.old_id))
+        )
+
+    answer = RepairCoordinator.answer
+    yield RepairCoordinator, "answer", by_address
+
+
+@mutant("repair leader 4", scenario=scenarios.a_removal_waits_for_a_majority)
+def never_force_a_repair() -> Replacements:
+    """A removal is appended that the remaining voters can't commit."""
+
+    def forced(self, change):
+        return make(self, replace(change, force=True) if isinstance(change, RemoveMember) else change)
+
+    make = RepairCoordinator._change
+    yield RepairCoordinator, "_change", forced
+
+
+@mutant("repair leader", scenario=scenarios.a_reader_gets_no_vote)
+def inherit_only_a_vote_that_was_there() -> Replacements:
+    """A member with `voter=False` becomes a voter."""
+    yield RepairCoordinator, "_may_vote", lambda *_: True
+
+
+@mutant("repair 2", scenario=scenarios.an_interrupted_repair_continues)
+def record_a_repair_first() -> Replacements:
+    """After a crash, a directory has neither a database nor a repair."""
+    yield steps, "write_record", lambda *_: None
+
+
+@mutant("repair 2", scenario=scenarios.an_interrupted_repair_continues)
+def note_joining_first() -> Replacements:
+    """An earlier release founds a second cluster in the emptied directory."""
+    yield steps, "write_atomically", lambda *_: None
+
+
+@mutant("repair 3", scenario=scenarios.an_interrupted_repair_continues)
+def move_the_database_first() -> Replacements:
+    """A database that has lost writes stays behind without the evidence."""
+    yield steps, "NODE_FILES", steps.NODE_FILES[::-1]
+
+
+@mutant("repair 3", scenario=scenarios.an_interrupted_repair_continues)
+def keep_the_damaged_files() -> Replacements:
+    """What could still be saved from the files is gone."""
+    yield steps, "set_aside", lambda path, folder: path.unlink(missing_ok=True)
+
+
+@mutant("repair 4", scenario=scenarios.a_successor_joins_only_once)
+def close_a_repair_before_running() -> Replacements:
+    """A successor that loses its database joins again with the same id."""
+    yield steps.Repair, "_close", lambda self: setattr(self, "record", replace(self.record, stage="admitted"))
+
+
+@mutant("repair 4", scenario=scenarios.a_successor_joins_only_once)
+def admit_no_voter_again() -> Replacements:
+    """An older copy of a successor's directory becomes a voter with an empty log."""
+    yield RepairCoordinator, "_admit", lambda self, _: RepairVerdict("admitted", members=self._engine.members_are())
+
+
+@mutant("repair 5", scenario=scenarios.a_second_damage_is_not_repaired)
+def one_repair_a_day() -> Replacements:
+    """A faulty disk gets its vote back again and again."""
+    yield steps, "REST", 0.0
+
+
+@mutant("repair reads", scenario=scenarios.an_interrupted_repair_continues)
+def withhold_until_repaired() -> Replacements:
+    """A repaired node shows an empty dict."""
+    yield RaftNode, "_is_as_new", lambda self: True
+
+
+@mutant("repair divergence", scenario=scenarios.the_only_copy_of_a_write_is_kept)
+def no_snapshot_over_other_data() -> Replacements:
+    """A snapshot overwrites the only copy of a write."""
+    yield install_snapshot, "check_snapshot", lambda *_: None
+
+
+@mutant("repair divergence", scenario=scenarios.a_conflicting_log_stops_a_member_for_good)
+def stay_stopped_after_a_conflict() -> Replacements:
+    """A supervisor restarts a diverged member until its data is overwritten."""
+    yield divergence, "leave_note", lambda *_: ""

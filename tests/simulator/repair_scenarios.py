@@ -1,0 +1,171 @@
+"""Scenarios in which a member is damaged (see `scenarios`). `repairs` has the random runs."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from math import inf
+
+from msgspec.structs import replace
+
+from replidict.protocol.peer_messages import RemoveMember
+from replidict.repair.files import MEMBER, MemberRecord, read_record, write_record
+from replidict.repair.steps import Repair
+from replidict.storage.directory import DIVERGED, FILE_NAME
+from replidict.storage.high_water_mark import HighWaterMark
+from replidict.testing.simulator.machine import Disk, Machine, Observer
+from tests.simulator.autopilot_scenarios import expect, join, links, members, wait, write
+from tests.simulator.checked_cluster import Cluster
+from tests.simulator.clones import Clone
+from tests.simulator.damaged_machine import DamagedMachine, compact, start
+from tests.simulator.member_scenarios import change
+from tests.simulator.scenarios import a_leader, put, until
+
+
+def repaired(cluster: Cluster, machine: Machine, crash_at: float = inf) -> DamagedMachine:
+    """Damage a voter, and wait until its successor votes."""
+    damaged = DamagedMachine(machine, crash_at)
+    until(cluster, lambda: machine.alive and machine.address in members(cluster).voters, "the successor votes")
+    wait(cluster, 0.3)
+    expect(cluster, damaged.is_repaired and machine.disk.node_id != damaged.old_id, "it is a new node with the dict")
+    return damaged
+
+
+def _is_refused(cluster: Cluster, damaged: DamagedMachine) -> None:
+    before = members(cluster)
+    cluster.loop.run_until(cluster.loop.now + 3, lambda: not damaged.is_untouched)
+    expect(cluster, damaged.is_untouched and members(cluster) == before, "neither files nor members have changed")
+
+
+def an_interrupted_repair_continues(cluster: Cluster) -> None:
+    """The leader is damaged, and its repair crashes while it moves the files."""
+    first, _ = start(cluster)
+    repaired(cluster, first, crash_at=5)
+
+
+def a_repair_needs_a_majority_without_the_member(cluster: Cluster) -> None:
+    """The leader's only other voter is damaged, while the leader still has a lease."""
+    _, (other,) = start(cluster)
+    _is_refused(cluster, DamagedMachine(other))
+
+
+def a_removed_member_stays_out(cluster: Cluster) -> None:
+    first, (other, _) = start(cluster)
+    other.crash()
+    change(first, RemoveMember(other.address))
+    wait(cluster, 1)
+    _is_refused(cluster, DamagedMachine(other))
+
+
+def a_cluster_that_was_founded_anew_repairs_nobody(cluster: Cluster) -> None:
+    """It has the same id and addresses, and has even met the damaged node."""
+    _, (other, _) = start(cluster)
+    file = other.directory / MEMBER
+    write_record(file, replace(read_record(file, MemberRecord), origin="the first founding"))
+    _is_refused(cluster, DamagedMachine(other))
+
+
+def a_cluster_that_is_behind_repairs_nobody(cluster: Cluster) -> None:
+    _, (other, _) = start(cluster)
+    with closing(HighWaterMark(other.directory / "mark")) as mark:
+        mark.note_applied(1000)
+    _is_refused(cluster, DamagedMachine(other))
+
+
+def another_node_answers_the_callback(cluster: Cluster) -> None:
+    _, (other, _) = start(cluster)
+    damaged = DamagedMachine(other)
+    cluster.answers_at[other.address] = damaged.old_id
+    _is_refused(cluster, damaged)
+
+
+def a_damaged_copy_expels_nobody(cluster: Cluster) -> None:
+    """The copy has an address of its own, and the original is running."""
+    _, (other, _) = start(cluster)
+    copy = Clone(other)
+    copy.location = "elsewhere:7000"
+    (copy.directory / MEMBER).write_bytes((other.directory / MEMBER).read_bytes())
+    _is_refused(cluster, DamagedMachine(copy))
+
+
+def a_late_question_spares_the_successor(cluster: Cluster) -> None:
+    """It comes from another attempt to repair the same node, while the successor is down."""
+    first, (other, _) = start(cluster)
+    damaged = repaired(cluster, other)
+    other.crash()
+    cluster.answers_at[other.address] = "another attempt"
+    for _ in range(10):
+        damaged.deliver(first, replace(damaged.questions[-1], new_id="another attempt"))
+        wait(cluster, 0.2)
+    expect(cluster, cluster.checker.members.is_member(other), "the successor is a member")
+
+
+def a_removal_waits_for_a_majority(cluster: Cluster) -> None:
+    """The third voter crashes just after the leader has approved."""
+    first, (other, third) = start(cluster)
+    damaged = DamagedMachine(other)
+    until(cluster, lambda: damaged.repair.record.stage != "asking", "the leader approves")
+    third.crash()
+    wait(cluster, 2)
+    expect(cluster, other.address in first.node.engine.state.members.voters, "the member is still listed")
+    third.start()
+    until(cluster, lambda: other.alive, "the repair goes on")
+
+
+def a_successor_joins_only_once(cluster: Cluster) -> None:
+    """Neither the loss of its database nor an older copy of its directory lets it in again without its votes."""
+    first, (other, _) = start(cluster)
+    damaged = repaired(cluster, other)
+    other.crash()
+    (other.directory / FILE_NAME).unlink()
+    expect(cluster, Repair.resume(other.directory) is None, "the repair is closed")
+    expect(cluster, first.node.repair_coordinator.answer(damaged.questions[-1]).members is None, "the leader refuses")
+
+
+def a_second_damage_is_not_repaired(cluster: Cluster) -> None:
+    _, (other, _) = start(cluster)
+    repaired(cluster, other)
+    _is_refused(cluster, DamagedMachine(other))
+
+
+def a_reader_gets_no_vote(cluster: Cluster) -> None:
+    _, (other, _) = start(cluster)
+    reader = join(cluster, "reader:7000", voter=False, voter_count=None)
+    record = read_record(other.directory / MEMBER, MemberRecord)
+    write_record(reader.directory / MEMBER, replace(record, node_id=reader.disk.node_id, address=reader.address))
+    damaged = DamagedMachine(reader)
+    wait(cluster, 3)
+    expect(cluster, damaged.is_repaired and reader.address in members(cluster).readers, "it is a reader again")
+
+
+def the_only_copy_of_a_write_is_kept(cluster: Cluster, by_snapshot: bool = True) -> None:
+    """The leader is rolled back, and goes on with a member that has missed a write. The third one stops."""
+    cluster.observer = Observer()  # a rollback breaks the invariants
+    for machine in cluster.machines.values():
+        machine.disk.destroy()
+        machine.disk = Disk(machine.address, cluster.founding(cluster.founders))
+    first, (holder, behind) = start(cluster)
+    behind.crash()
+    older = Clone(first)
+    put(first, 1, key="only here")
+    wait(cluster, 1)
+    cluster.network.block(links(cluster, holder))
+    first.crash()
+    first.disk, older.disk = older.disk, first.disk
+    holder.close()
+    for machine in (first, behind):
+        machine.start()
+    a_leader(cluster)
+    for machine in (first, behind, first, behind):
+        write(cluster, machine)
+        if by_snapshot:
+            compact(machine)
+    holder.differs = True
+    holder.start()
+    state = holder.node.machine
+    cluster.network.heal()
+    until(cluster, lambda: not holder.alive, "the member with the write stops")
+    expect(cluster, "only here" in state.items and (holder.directory / DIVERGED).exists(), "it keeps the write")
+
+
+def a_conflicting_log_stops_a_member_for_good(cluster: Cluster) -> None:
+    the_only_copy_of_a_write_is_kept(cluster, by_snapshot=False)
