@@ -113,6 +113,9 @@ class Options:
         max_feature_level: The feature level above which the cluster doesn't rise while this node is a member. With 6,
             every node can be rolled back to release 0.6.0, and with 5 also to 0.5.0. None means no limit. It can't
             lower a level that the cluster has already reached.
+        repair: Whether a member that finds its files damaged at startup repairs itself. It moves them to the folder
+            `damaged` in its directory, and gets the dict from the other members. With False, opening raises
+            `StorageError` instead.
 
     Raises:
         ValueError: An option has an invalid value. The error message names the option.
@@ -144,10 +147,7 @@ class Options:
     archive_interval: float = 10.0
     archive_retain: float = 7 * 86400.0
     max_feature_level: int | None = None
-
     repair: bool = True
-    """Whether a member that finds its files damaged at startup repairs itself. It moves them to the folder `damaged` in
-    its directory, and gets the dict from the other members. If this is False, opening raises `StorageError` instead."""
 
     if TYPE_CHECKING:  # a duration may be given as a `timedelta`, but its attribute is always a number
 
