@@ -278,6 +278,7 @@ def check_a_snapshot() -> Replacements:
 
     original = engine.Engine._restart_from_snapshot
     yield install_snapshot, "_loaded", lambda checking, message: None
+    yield install_snapshot, "check_snapshot", lambda state, machine, loaded: None
     yield engine.Engine, "_restart_from_snapshot", restart
 
 
