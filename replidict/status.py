@@ -359,6 +359,10 @@ class Member:
     """The `zone` that the member had when it last connected to this node. None if it has none, or if it has not
     connected since this node was opened."""
 
+    round_trip: float | None = None
+    """How long the member has recently taken to answer the leader, in seconds. That includes any wait for its disk.
+    None for the leader itself, for a member that it has no connection to, and if no leader has reported it."""
+
 
 # Not a dataclass, because the garbage collector would stop the process to search a million of those.
 class Usage(msgspec.Struct, frozen=True, gc=False):

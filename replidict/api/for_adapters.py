@@ -260,6 +260,11 @@ def copies_everything(d: ReplicatedDict[Any, Any]) -> bool:
     return d._core.copy.prefixes is None
 
 
+def round_trips(d: ReplicatedDict[Any, Any]) -> dict[str, float]:
+    """Return the round trip to each member in seconds, if this process runs the leader. Never blocks."""
+    return d._core.copy.round_trips()
+
+
 def supports_quotas(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether the cluster is known to have the feature level for quotas. Never blocks."""
     return d._core.copy.feature_level.current >= cmd.SetQuota.level

@@ -145,12 +145,14 @@ def members(client: Client, as_json: bool) -> None:
             "leader" if member.is_leader else "",
             member.match_index,
             None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
+            None if member.round_trip is None else f"{member.round_trip * 1e3:.1f} ms",
             member.release,
             *([member.zone and printable(member.zone)] if has_zones else []),
         )
         for member in found
     ]
-    print_table(["member", "vote", "leads", "on disk up to", "last heard", "release", *["zone"] * has_zones], rows)
+    titles = ["member", "vote", "leads", "on disk up to", "last heard", "round trip", "release", *["zone"] * has_zones]
+    print_table(titles, rows)
     click.echo(f"failure tolerance: {node.failure_tolerance}")
     for member in found:
         for other in member.disconnected:

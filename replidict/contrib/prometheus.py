@@ -16,7 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from typing_extensions import override
 
 from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, __version__
-from replidict.api.for_adapters import copies_everything, fullest_quotas
+from replidict.api.for_adapters import copies_everything, fullest_quotas, round_trips
 
 ROLES = get_args(get_type_hints(Status)["role"])
 GAUGES = {
@@ -87,6 +87,8 @@ class Collector(registry.Collector):
 
     The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`. Only the
     200 fullest quotas have their own label, but `replidict_evicted_keys` covers all quotas.
+
+    Only the process that runs the leader exports `replidict_peer_round_trip_seconds`.
 
     With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
     counts that the previous scrape has asked for.
@@ -159,6 +161,12 @@ class Collector(registry.Collector):
         for each in ROLES:
             role.add_metric([each], each == status.role)
         yield role
+        if measured := round_trips(self._dict):
+            meaning = "How long each member has recently taken to answer this leader"
+            trips = GaugeMetricFamily("replidict_peer_round_trip_seconds", meaning, labels=["peer"])
+            for address, seconds in sorted(measured.items()):
+                trips.add_metric([address], seconds)
+            yield trips
         if status.voter_zones:
             voters = GaugeMetricFamily("replidict_zone_voters", "Voters in each zone", labels=["zone"])
             for zone, count in Counter(status.voter_zones).items():

@@ -57,8 +57,10 @@ def is_recent(copy: DictCopy, max_staleness: float) -> bool:
 
 
 def local_cause(copy: DictCopy, seconds: float) -> str | None:
-    """Explain a timeout by a pause of this process or by its backlog of writes. Returns None if it has had neither."""
-    return blame_pause(seconds, "timeout=") or (OVERLOADED if copy.proposals.is_overloaded else None)
+    """Explain a timeout by a pause of this process, its slow link or its backlog of writes, or return None."""
+    return (
+        blame_pause(seconds, "timeout=") or copy.slow_link() or (OVERLOADED if copy.proposals.is_overloaded else None)
+    )
 
 
 def why_unanswered(copy: DictCopy, seconds: float) -> str:

@@ -97,6 +97,11 @@ class Congestion:
         else:
             self.behind_until = -inf
 
+    def on_new_route(self) -> None:
+        """Forget how slow the previous node or leader was, so that no write is dropped because of it (rule 3)."""
+        self._latencies.extend([0.0] * SAMPLES)
+        self.behind_until = -inf
+
     def drops(self, since: float, timeout: float, last_deadline: float, now: float) -> bool:
         """Decide whether a write that was queued at `since` has too little time left to be sent. `last_deadline` is
         when the newest queued write times out."""

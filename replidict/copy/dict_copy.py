@@ -252,6 +252,14 @@ class DictCopy(ABC):
             )
         return "that a majority of the peers is running and reachable"
 
+    def round_trips(self) -> dict[str, float]:
+        """Return the round trip to each member in seconds, by address, if this process runs the leader."""
+        return {}
+
+    @abstractmethod
+    def slow_link(self) -> str | None:
+        """Describe the slow link that holds up this process's calls, if one is known."""
+
     def _with_faults(self, status: Status) -> Status:
         """Add to a status that writes are queued, or that the node is read-only or stuck."""
         if (queued := self.proposals.queued) != status.queued_writes:

@@ -37,7 +37,7 @@ from heapq import heappop, heappush
 from itertools import count
 from math import inf
 from operator import attrgetter
-from typing import get_args
+from typing import NamedTuple, get_args
 
 import msgspec
 
@@ -192,6 +192,13 @@ class _Batch(msgspec.Struct, eq=False):
     @property
     def size(self) -> int:
         return sum(map(attrgetter("size"), self.writes))
+
+
+class InFlight(NamedTuple):
+    """When the oldest write in flight was made, and the bytes of the largest batch."""
+
+    since: float
+    largest: int
 
 
 class Proposals:
@@ -360,8 +367,11 @@ class Proposals:
         again = now - RETRY_AFTER * self._options.election_timeout
         for batch in self._in_flight.values():
             overdue = batch.sent_at + len(batch.command) / SLOWEST_LINE < again
-            if (batch.sent_by != route or overdue) and not self._send(batch, route, now):
-                return
+            if batch.sent_by != route or overdue:
+                if batch.sent_by not in (None, route):
+                    self._congestion.on_new_route()
+                if not self._send(batch, route, now):
+                    return
         while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
             if self._in_flight and not self._may_add_batch():
                 break
@@ -369,6 +379,14 @@ class Proposals:
             if gathered is None or not self._send(gathered, route, now):
                 return
         self.unsent = bool(self._queue)
+
+    def in_flight(self) -> InFlight | None:
+        """Describe the batches that are not confirmed yet, if there are any."""
+        if not self._in_flight:
+            return None
+        batches = self._in_flight.values()
+        since = min(batch.writes[0].since if batch.writes else batch.sent_at for batch in batches)
+        return InFlight(since, max(len(batch.command) for batch in batches))
 
     def _may_add_batch(self) -> bool:
         """Whether another batch should join those in flight (rules 1 and 10)."""

@@ -241,6 +241,7 @@ class ClusterAdmin:
                 standby=address in known.standbys,
                 last_change=next((each for each in reversed(changes) if each.address == shown[address]), None),
                 zone=zones.get(address),
+                round_trip=None if reply is None else reply.round_trips.get(address),
             )
 
         return tuple(member(address) for address in sorted(known.all, key=shown.__getitem__))

@@ -561,6 +561,24 @@ class RaftNode(DictCopy, EngineListener):
             ends.callback(self.proposals.stop, failure)
 
     @override
+    def round_trips(self) -> dict[str, float]:
+        state = self.engine.state
+        shown = state.shown()
+        return {shown.get(name, name): seconds for name, seconds in state.round_trips().items()}
+
+    @override
+    def slow_link(self) -> str | None:
+        """A leader without a majority soon steps down. So if this node still hears from one, the majority is fine."""
+        state = self.engine.state
+        leader, behind = state.leading_peer, self.clock() - self.engine.read_index.fresh_as_of
+        if leader is None or self.stuck is not None or not 4 * state.options.election_timeout < behind < inf:
+            return None
+        return (
+            f"this node is {behind:.1f} s behind its leader, {state.address_of(leader.address)}. The link between "
+            "them is slow or loses packets, or one of them is overloaded. Check `replidict members`"
+        )
+
+    @override
     def status(self) -> Status:
         engine, store = self.engine, self.store
         role: Any = engine.state.role.value

@@ -463,6 +463,8 @@ class Pong(_AttachMessage, frozen=True, tag=10):
     seconds before the node made this message."""
     applied: int
     """The index of the last entry that the node has applied."""
+    leader_age: float = 0.0
+    """The leader's own `age`, as the node has last heard it. Releases before 0.7.0 don't report it."""
 
 
 class Renewed(_AttachMessage, frozen=True, tag=11):

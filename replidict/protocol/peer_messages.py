@@ -311,9 +311,12 @@ class ChangeReply(_Message, frozen=True, tag=17):
 
 
 class MembersRequest(_Message, frozen=True, tag=18):
-    """A member asks the leader for the progress of all members."""
+    """A member asks the leader for the progress of all members. Every member of every release answers at once, so this
+    also serves as a ping."""
 
     request_id: Number
+    padding: bytes = b""
+    """Ignored. It gives the message its size in a trial (see `raft.slow_links`)."""
 
 
 class MembersReply(_Message, frozen=True, tag=19):
@@ -327,6 +330,8 @@ class MembersReply(_Message, frozen=True, tag=19):
     """The most recent digest from each member."""
     links_down: Annotated[dict[Name, Names], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """For each member, the members to which it has no connection."""
+    round_trips: Annotated[dict[Name, Seconds], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
+    """The leader's recent round trip to each member, where it is known."""
 
 
 class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -388,6 +393,25 @@ class Archived(_Message, frozen=True, tag=21):
     """The entries after this one may still have to be uploaded."""
 
 
+TRIAL_BYTES = 256 * 1024
+
+
+class TryLinks(_Message, frozen=True, tag=22):
+    """The leader asks whether a voter can send `size` bytes to a majority, and have the answers, `within` that many
+    seconds (see `raft.slow_links`). Releases before 0.7.0 don't know this message."""
+
+    request_id: Number
+    size: Annotated[int, msgspec.Meta(ge=0, le=TRIAL_BYTES)]
+    within: Seconds
+
+
+class LinksTried(_Message, frozen=True, tag=23):
+    """Answer to `TryLinks`."""
+
+    request_id: Number
+    passed: bool
+
+
 Message = (
     RequestVote
     | VoteReply
@@ -410,6 +434,8 @@ Message = (
     | MembersReply
     | LinksAre
     | Archived
+    | TryLinks
+    | LinksTried
 )
 
 LeaderReply = ReadIndexReply | ChangeReply | MembersReply

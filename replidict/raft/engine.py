@@ -34,17 +34,17 @@ from replidict.raft.addresses import Addresses
 from replidict.raft.autopilot import Autopilot, NodeIdAt
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.duplicates import Duplicates
-from replidict.raft.elections import Elections, LeaderDeath, Superseded
+from replidict.raft.elections import Elections, KeepAlive, LeaderDeath, Superseded
 from replidict.raft.failure_tolerance import FailureTolerance
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
-from replidict.raft.keep_alive import KeepAlive
 from replidict.raft.links import Links
 from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Forwarding, Replication
+from replidict.raft.slow_links import SlowLinks
 from replidict.raft.state import LEADER, Configurations, MemberSet, Peer, RaftState, Role
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import Background
@@ -119,7 +119,10 @@ class Engine:
             state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
-        self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, listener.gil_wait)
+        slow_links = SlowLinks(state, outbox, self.replication.rounds, lambda: self.handover.slowest_commit)
+        self.handover: Handover = Handover(
+            state, self.transfer, self.digest_comparison, slow_links, leader_priority, listener.gil_wait
+        )
         self.addresses = Addresses(state)
         self.links = Links(state, outbox)
         self.failure_tolerance = FailureTolerance(state, self.links)
@@ -155,6 +158,8 @@ class Engine:
             msg.MembersReply: outbox.on_reply,
             msg.MembersAre: self._on_members_are,
             msg.LinksAre: self._on_links_are,
+            msg.TryLinks: slow_links.on_try_links,
+            msg.LinksTried: outbox.on_reply,
             msg.Archived: lambda peer, message: self.listener.on_archived(peer.address, message),
         }
         log.follow_configuration()

@@ -1,6 +1,7 @@
 """Moves leadership away from a slow leader, and towards the members with the highest `leader_priority`.
 
-Every write goes through the leader, so a leader with a busy interpreter or a slow disk slows down the whole cluster.
+Every write goes through the leader, so a leader with a busy interpreter, a slow disk or a slow link slows down the
+whole cluster.
 
 Rules:
 
@@ -9,12 +10,14 @@ Rules:
 2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
    slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
-4. A node that has handed over, for slowness or on request, *rests*: it is not chosen for `REST` seconds. Leading may be
+4. A node that has handed over, except for a priority, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
 5. A leader that loses leadership again and again, for instance because its program pauses, must not get it back each
    time by its priority. From the second recent loss on, its priority counts as at most 1 for `REST` seconds, which
    double with each repeat. Unlike a node that rests, it can still take over from a tie-breaker or a slow leader.
+6. The leader also hands over to a voter that reaches more members, or that has proved to have much faster links (see
+   `raft.slow_links`). A member on a slow link takes over only from a tie-breaker.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ import msgspec
 from replidict.protocol.peer_messages import Fitness
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.reconfiguration import LeadershipTransfer
+from replidict.raft.slow_links import SlowLinks
 from replidict.raft.state import Peer, RaftState
 from replidict.runtime.logging_thread import Logger
 
@@ -61,6 +65,9 @@ MARGIN = 0.005
 BACKLOG = 1000
 """A follower that has more than this many committed entries left to apply is not up to date."""
 
+TRANSFER_TRIPS = 4
+"""How many round trips a transfer may take on a slow link, where it waits behind the entries in flight."""
+
 
 class Reason(Enum):
     """Why a leader hands over."""
@@ -68,6 +75,11 @@ class Reason(Enum):
     TIE_BREAKER = "it has leader_priority=0"
     SLOW = "it is slow"
     PRIORITY = "that member has a higher leader_priority"
+    REACH = "that member reaches more members"
+    SLOW_LINKS = "its links to the other members are slow"
+
+
+_PRIORITIES = Reason.TIE_BREAKER, Reason.PRIORITY
 
 
 def is_clearly_slower(delay: float, other: float) -> bool:
@@ -75,18 +87,30 @@ def is_clearly_slower(delay: float, other: float) -> bool:
     return delay > 2 * other + MARGIN
 
 
+def _able(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
+    """Leave out the tie-breakers, unless there is nobody else and the leader is one, too."""
+    return {address: each for address, each in others.items() if each.priority} or ({} if own.priority else others)
+
+
+def _fittest(able: Mapping[str, Fitness]) -> str:
+    fastest = min(each.delay for each in able.values())
+    fast = [address for address, each in able.items() if not is_clearly_slower(each.delay, fastest)]
+    return max(sorted(fast), key=lambda address: (able[address].priority, -able[address].delay))
+
+
 def choose(own: Fitness, others: Mapping[str, Fitness]) -> tuple[str, Reason] | None:
     """Return the address of the voter that should take over from the leader, and why. None if the leader should
     stay."""
-    able = {address: each for address, each in others.items() if each.priority} or ({} if own.priority else others)
+    able = _able(own, others)
     if not able:
         return None
-    fastest = min(each.delay for each in able.values())
-    fast = [address for address, each in able.items() if not is_clearly_slower(each.delay, fastest)]
-    address = max(sorted(fast), key=lambda address: (able[address].priority, -able[address].delay))
+    most_links = max(each.links for each in able.values())
+    address = _fittest({address: each for address, each in able.items() if each.links == most_links})
     best = able[address]
     if best.priority and not own.priority:
         return address, Reason.TIE_BREAKER
+    if best.links > own.links:
+        return address, Reason.REACH
     if is_clearly_slower(own.delay, best.delay):
         return address, Reason.SLOW
     # Leave a gap to "clearly slower", or the next leader might hand over again at once.
@@ -103,12 +127,13 @@ class Handover:
         state: RaftState,
         transfer: LeadershipTransfer,
         digest_comparison: DigestComparison,
+        slow_links: SlowLinks,
         priority: int,
         gil_wait: Callable[[], float],
     ) -> None:
         """`gil_wait` returns how long this node waits for the program's computing threads, in seconds."""
         self._state, self._transfer, self._digest_comparison = state, transfer, digest_comparison
-        self.priority, self._gil_wait = priority, gil_wait
+        self._slow_links, self.priority, self._gil_wait = slow_links, priority, gil_wait
         self._commit_times = deque([0.0] * COMMITS, COMMITS)
         self._last_commit_at = -inf
         self._closing = False
@@ -131,6 +156,11 @@ class Handover:
         """How long this node's recent commits took, in seconds. Any thread may read this."""
         return sorted(self._commit_times.copy())[COMMITS // 2]
 
+    @property
+    def slowest_commit(self) -> float:
+        """How long the slowest of this node's recent commits took, in seconds."""
+        return max(self._commit_times)
+
     def decline(self) -> None:
         """Ask not to be chosen any more, because this node is closing. Any thread may call this."""
         self._closing = True
@@ -151,12 +181,15 @@ class Handover:
         if now >= self._check_at:
             self._check_at = now + CHECK_EVERY
             state.fitness = own = self._fitness(now)
-            self._consider(own, now)
+            if state.is_leader and state.peers and state.committed_in_term and self._transfer.target is None:
+                self._consider(own, now)
+            else:
+                self._pending = None
             self._committed = state.commit_index
 
     def _on_handed_over(self, now: float) -> None:
         self._check_at = self._retry_at = -inf
-        if self._begun_for in (None, Reason.SLOW):
+        if self._begun_for not in _PRIORITIES:
             known = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
             before = min(max([self._handovers, *known]), MOST_DOUBLINGS)
             self._handovers, self._rest_until = before + 1, now + REST * 2**before
@@ -187,13 +220,14 @@ class Handover:
 
     def _consider(self, own: Fitness, now: float) -> None:
         """Leader: start a transfer if there has been a reason for long enough (rule 3)."""
-        state = self._state
-        may_begin = state.is_leader and state.committed_in_term and self._transfer.target is None
+        better_linked = self._slow_links.check(now)
         others = {
             peer.address: peer.fitness
-            for peer in state.peers.values()
-            if may_begin and peer.fitness is not None and self._is_healthy(peer, peer.fitness, own, now)
+            for peer in self._state.peers.values()
+            if peer.fitness is not None and self._is_healthy(peer, peer.fitness, own, now)
         }
+        if better_linked and self._leave_slow_links(_able(own, others), better_linked, now):
+            return
         if (chosen := choose(own, others)) is None:
             self._pending = None
             return
@@ -204,9 +238,25 @@ class Handover:
         if now < max(steady_at, self._retry_at):
             return
         why = self._why_slow(others[address], steady_at) if reason is Reason.SLOW else reason.value
-        if why is not None and self._transfer.begin(address):
+        if why is not None:
+            self._begin(address, reason, why, now)
+
+    def _leave_slow_links(self, able: Mapping[str, Fitness], better_linked: set[str], now: float) -> bool:
+        """Hand over to one of the voters with faster links, if possible (rule 6). Returns whether it was."""
+        able = {address: each for address, each in able.items() if address in better_linked}
+        if not able or now < self._retry_at:
+            return False
+        waited = self._slow_links.majority_wait
+        why = f"{Reason.SLOW_LINKS.value}: a majority takes {waited:.2f} s to answer"
+        self._begin(_fittest(able), Reason.SLOW_LINKS, why, now)
+        self._transfer.extend(min(TRANSFER_TRIPS * waited, RETRY_AFTER))
+        return True
+
+    def _begin(self, address: str, reason: Reason, why: str, now: float) -> None:
+        state = self._state
+        if self._transfer.begin(address):
             self._pending, self._begun_for, self._retry_at = None, reason, now + RETRY_AFTER
-            level = logging.WARNING if reason is Reason.SLOW else logging.INFO
+            level = logging.INFO if reason in _PRIORITIES else logging.WARNING
             logger.log(
                 level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
             )
@@ -232,5 +282,6 @@ class Handover:
             and peer.heard_at > now - state.options.election_timeout
             and peer.match_index >= self._committed
             and not peer.disk_full
+            and not (own.priority and self._slow_links.is_late(peer))
             and peer.address not in self._digest_comparison.differing
         )

@@ -9,7 +9,7 @@ import msgspec
 from pysyncobj.node import Node
 
 from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, Message, SnapshotReply
+from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, LinksTried, Message, SnapshotReply
 from replidict.raft.divergence import check_conflict
 from replidict.raft.state import LEADER, Peer, RaftState
 
@@ -150,7 +150,7 @@ class Outbox:
         leader = self._state.leading_peer
         return leader is not None and self.ask(leader, kind, answer, *fields, as_leader=True)
 
-    def on_reply(self, peer: Peer, message: LeaderReply) -> None:
+    def on_reply(self, peer: Peer, message: LeaderReply | LinksTried) -> None:
         """Pass a reply to the waiting caller."""
         asked = self._waiting.get(message.request_id)
         if asked is not None and asked[0] is peer:

@@ -42,7 +42,7 @@ from replidict.security import is_same, split_address
 # 2. Once the target's log matches the leader's, the leader tells the target to start an election (`TimeoutNow`).
 # 3. After that, the leader doesn't use its lease again in this term, because the target's election need not wait for
 #    the lease to end (thesis 6.4.1).
-# 4. The leader cancels a transfer that takes longer than an election timeout.
+# 4. The leader cancels a transfer that takes longer than an election timeout, unless it was extended.
 
 
 class LeadershipTransfer:
@@ -71,6 +71,10 @@ class LeadershipTransfer:
         self.target = max(able, key=self._rank).address
         self._deadline = state.clock() + state.options.election_timeout
         return True
+
+    def extend(self, seconds: float) -> None:
+        """Give the transfer more time, because its messages must wait on a slow link."""
+        self._deadline += seconds
 
     def _rank(self, peer: Peer) -> tuple[bool, bool, int, int, str]:
         state = self._state
@@ -203,7 +207,7 @@ class Reconfiguration:
         progress[state.address] = (state.log.durable_index, 0.0)
         if digest is not None:
             digests[state.address] = digest
-        return MembersReply(state.term, request_id, progress, digests, self._links.down())
+        return MembersReply(state.term, request_id, progress, digests, self._links.down(), state.round_trips())
 
     def _make(self, change: Change, answer: Answer) -> None:
         state = self._state

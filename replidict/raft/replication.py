@@ -191,6 +191,8 @@ class Replication:
         )
         if not self._outbox.send(peer, message):
             return False
+        if peer.round_trip.is_wanted and peer.sent_at < rounds.began_at:
+            peer.round_trip.start(rounds.number, now)
         peer.sent_at = now
         peer.commit_sent = min(state.commit_index, prev_index + len(entries))
         return True
@@ -207,6 +209,8 @@ class Replication:
         peer.disk_full, peer.fitness = message.disk_full, message.fitness
         if message.round > self.rounds.answered.get(peer, 0):
             self.rounds.answer(peer, message.round)
+            if message.round >= peer.round_trip.round:
+                peer.round_trip.stop(peer.heard_at)
         if message.digest is not None:
             self._digest_comparison.on_peer_digest(peer, message.digest)
         if message.success:
@@ -286,6 +290,8 @@ class Follower:
         self._reassured_at = -inf  # when the last empty acknowledgement was sent (rule 3)
         self.leader_commit = inf
         """The commit index in the last `AppendEntries`, which may be beyond this node's log. Infinite before that."""
+        self.leader_age = inf
+        """The `age` in that message."""
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
@@ -297,7 +303,7 @@ class Follower:
             return
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
-        self.leader_commit = message.commit_index
+        self.leader_commit, self.leader_age = message.commit_index, message.age
         state.listener.on_leader_time(message.clock)
         state.refuses_values, state.failure_tolerance = message.disk_full, message.failure_tolerance
         full = not state.store.has_room()

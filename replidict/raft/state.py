@@ -45,6 +45,32 @@ class Health(NamedTuple):
     """For how many seconds it has been in trouble."""
 
 
+class RoundTrip:
+    """How long a peer takes to answer the leader. One message at a time is timed (see `raft.slow_links`)."""
+
+    def __init__(self) -> None:
+        self.is_wanted = False  # whether to time the next message that begins a round
+        self.round = self._sent_at = inf  # of the message that is being timed
+        self._last: float | None = None
+        self.late_since: float | None = None
+        self.late_at = -inf
+        self.is_logged = False
+
+    def start(self, number: int, now: float) -> None:
+        """Time the first message of a round."""
+        self.is_wanted, self.round, self._sent_at = False, number, now
+
+    def stop(self, now: float) -> None:
+        """Record that the peer has answered that round."""
+        self._last = now - self._sent_at
+        self.round = self._sent_at = inf
+
+    def seconds(self, now: float) -> float | None:
+        """Return the last round trip, or the present one if it is already longer. None if there was none."""
+        waited = now - self._sent_at
+        return waited if waited > (self._last or 0.0) else self._last
+
+
 class Peer:
     """Another member of the cluster. `address` is its name (see `raft.addresses`). The indices are valid only while
     this node is the leader.
@@ -97,6 +123,7 @@ class Peer:
         self.connected = False
         self.report = self.report_sent = self.voter_count = None
         self.voter = True
+        self.round_trip = RoundTrip()
 
     def reset(self, next_index: int, now: float) -> None:
         """Forget the peer's progress. Called for a new peer, and for every peer when this node becomes leader. The peer
@@ -118,6 +145,7 @@ class Peer:
     def reconnected(self) -> None:
         """Arrange to resend everything after the last acknowledged entry: messages in flight may have been lost."""
         self.stamp = 0.0  # the peer may have restarted, which can reset its clock
+        self.round_trip = RoundTrip()
         self.probe(self.match_index + 1 if self.match_index else self.next_index)
 
     def probe(self, next_index: int) -> None:
@@ -443,6 +471,11 @@ class RaftState:
         """The leader of the current term, as a peer. None if the leader is unknown or is this node."""
         return None if self.leader is None else self.peers.get(self.leader)
 
+    def round_trips(self) -> dict[str, float]:
+        """Return the leader's recent round trip to each peer, in seconds. Other nodes have none. Thread-safe."""
+        now, peers = self.clock(), self.peers.copy()
+        return {name: seconds for name, peer in peers.items() if (seconds := peer.round_trip.seconds(now)) is not None}
+
     def has_room(self, size: int = 0) -> bool:
         """Whether the cluster can store `size` more bytes of values: a majority of the voters must have room on disk.
 
@@ -519,6 +552,10 @@ class QuorumRounds:
         self.began_at = now
         self._open.append((self.number, now))
         return self.number
+
+    def waited(self, now: float) -> float:
+        """Return the age of the oldest round that no majority has answered yet, or 0."""
+        return now - self._open[0][1] if self._open else 0.0
 
     def answer(self, peer: Peer, number: int) -> None:
         """Record that a peer has answered this round, which also confirms all earlier ones. Does nothing if no such

@@ -27,6 +27,7 @@ import msgspec
 from pysyncobj.poller import Poller
 
 from replidict.copy.leases import HeldLeases
+from replidict.copy.proposals import Proposals
 from replidict.errors import ReplidictError, StorageError, printable
 from replidict.machine.state_machine import StateMachine
 from replidict.options import NO_NETWORK
@@ -49,6 +50,7 @@ class LinkedCopy(Protocol):
     has_state: bool
     prefixes: tuple[str, ...] | None
     leases: HeldLeases
+    proposals: Proposals
     stuck: Stuck | None
     read_only: StorageError | None
 
@@ -319,6 +321,10 @@ class NodeLink(ABC):
     def has_wrong_credentials(self) -> bool:
         """Whether waiting for a node is pointless, because of the secret or the certificates."""
         return False
+
+    def slowness(self) -> str | None:
+        """Describe the link for an error message, if it is slow. Thread-safe."""
+        return None
 
     @abstractmethod
     def unreachable(self, seconds: float) -> ReplidictError:

@@ -8,12 +8,13 @@ Rules:
    `node_search`). The other attempts continue until its node reports a leader, so that a nearby node without one can't
    shut out distant ones.
 2. It leaves a node that has been silent, without a leader, or behind (see `node_health`) for `FAILOVER_AFTER` seconds.
-   Time in which this process was paused doesn't count.
+   It also leaves one whose answers are `overdue`. Time in which this process was paused doesn't count.
 3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
    *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
 4. The first copy is shown to readers once it is current. If its node is not, the process takes the copy on to the other
    nodes. If it finds no current one in time, it shows what it has, with a warning.
-5. Renewals and pings that are overdue are repeated on a `SideConnection`.
+5. Renewals and pings that are overdue are repeated on a `SideConnection`. A node can't answer what is stuck
+   behind a large write. Meanwhile, that write's progress and the answers on the side show that the node is alive.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from replidict.protocol.member_names import is_placeholder
 from replidict.remote.link import NodeLink, decoded
 from replidict.remote.node_health import NodeHealth
 from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
+from replidict.remote.overdue import PATIENCE, PROMPT, Overdue
 from replidict.remote.side_connection import SideConnection
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.status import Status
@@ -87,6 +89,7 @@ class NetworkLink(NodeLink):
         """The host of the current or last connection. The node may know itself under another address."""
         self._side: SideConnection | None = None
         self._health = NodeHealth()
+        self._overdue = Overdue()
         self._accepted_lag = FAILOVER_AFTER
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
         self._old_secret = False
@@ -107,8 +110,8 @@ class NetworkLink(NodeLink):
             rng=random.Random(),
             timeout=self._timeout,
         )
-        link.search.addresses, link.search.trusted = self.search.addresses, self.search.trusted
-        link.search.identity, link._inherited = self.search.identity, self.position
+        link.search.inherit(self.search)
+        link._inherited = self.position
         return link
 
     # -- any thread ---------------------------------------------------------------------------------------------------
@@ -131,6 +134,15 @@ class NetworkLink(NodeLink):
     @override
     def has_wrong_credentials(self) -> bool:
         return self.search.all_have_failed and self.search.denial is not None
+
+    @override
+    def slowness(self) -> str | None:
+        if not self.accepted or (waited := self._overdue.ping_wait(self.clock())) <= PROMPT:
+            return None
+        return (
+            f"the node {self.address} has not answered a ping for {waited:.1f} s. The link from this process to it is "
+            "slow or loses packets, or that node is overloaded"
+        )
 
     @override
     def unreachable(self, seconds: float) -> ReplidictError:
@@ -172,6 +184,8 @@ class NetworkLink(NodeLink):
             self._led_at += paused
             self._answered_at += paused
             self._health.excuse(paused)
+            if paused > self._ping_interval:
+                self._overdue.excuse(now)
             self.search.on_pause(paused)
         if self.connection is not None:
             self._check(self.connection, now)
@@ -185,7 +199,8 @@ class NetworkLink(NodeLink):
 
     def _check(self, connection: DialedConnection, now: float) -> None:
         self._heard_at = max(self._heard_at, connection.received_at)
-        if self._route is not None or self.copy.is_receiving_state:
+        # On a half-broken link, a node finds its leader again and again, but never becomes current.
+        if (self._route is not None and self._health.doubted_at is None) or self.copy.is_receiving_state:
             self._led_at = self._heard_at
         if self._route is None or self.copy.is_receiving_state:
             self._health.excuse(self._health.lag)
@@ -196,10 +211,30 @@ class NetworkLink(NodeLink):
         elif now >= self._leave_at:
             self.move_on("it has no leader")
         elif self._health.lag >= self._accepted_lag and self.search.has_other(self.host):
-            self.move_on("it has fallen behind its cluster")
+            self._leave_slow_node("it has fallen behind its cluster")
             self._accepted_lag = min(2 * self._accepted_lag, LONGEST_LAG)
         elif now >= self._ping_at:
-            self._ping(now)
+            self._check_answers(connection, now)
+
+    def _check_answers(self, connection: DialedConnection, now: float) -> None:
+        """Leave the node if its answers are overdue, and otherwise send the next ping."""
+        overdue = self._overdue
+        overdue.observe(connection, self.copy.proposals.in_flight(), now)
+        self._heard_at = max(self._heard_at, overdue.uploaded_at)
+        if self._route is None or self.copy.is_receiving_state or not self.copy.is_readable:
+            overdue.excuse(now)
+        due = overdue.due
+        if now >= due and self.search.has_other(self.host):
+            self._leave_slow_node(
+                f"an answer has been overdue for {overdue.patience:g} s, so the link to it, or from it to the leader, "
+                "is slow or loses packets"
+            )
+            overdue.on_move(now)
+            return
+        self._ping(now)
+        if now < due < self._ping_at:
+            self._ping_at = due
+        self.search.look_ahead(now)
 
     @property
     def _ping_interval(self) -> float:
@@ -208,8 +243,10 @@ class NetworkLink(NodeLink):
 
     def _ping(self, now: float) -> None:
         self._ping_at = now + self._ping_interval
-        self.post(msg.Ping(now))
-        if now >= self._answered_at + FAILOVER_AFTER and self.copy.is_readable:
+        if self.post(msg.Ping(now)):
+            self._overdue.on_ping(now)
+        is_held_up = self._overdue.is_uploading and now >= self._heard_at + PING_INTERVAL
+        if (is_held_up or now >= self._answered_at + FAILOVER_AFTER) and self.copy.is_readable:
             self.post_urgently(msg.Ping(now))
         if self._arrived_at is not None and now >= self._arrived_at + LONGEST_LAG and self._health.doubted_at is None:
             self._accepted_lag = FAILOVER_AFTER
@@ -251,6 +288,12 @@ class NetworkLink(NodeLink):
                 self._log_throttle.log("old copy", now, why)
             self.copy.show_copy()
 
+    def _leave_slow_node(self, why: str) -> None:
+        """The slow link may be the leader's, which is then about to hand over. So try the other members first."""
+        if self.leader is not None:
+            self.search.postpone(self.leader, self.clock())
+        self.move_on(why)
+
     def move_on(self, why: str) -> None:
         """Drop the connection, and try the next host."""
         now = self.clock()
@@ -277,6 +320,7 @@ class NetworkLink(NodeLink):
     def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
         self.host, self._refusal = host, None
         self._heard_at = self._answered_at = now
+        self._overdue.reset(now)
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
         applied, term_id = self.position
@@ -301,6 +345,7 @@ class NetworkLink(NodeLink):
         match message:
             case msg.Pong():
                 self._pong, self._answered_at = message, message.echo
+                self._overdue.on_pong(message, self.clock())
                 self._judge(message, self.post)
             case msg.Connected(identity, address, old_secret, level):
                 self.node_level = level
@@ -327,6 +372,8 @@ class NetworkLink(NodeLink):
     def _on_side(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         if isinstance(message, msg.Pong):
+            if self._overdue.is_uploading:
+                self._heard_at = self.clock()
             self._judge(message, self.post_urgently)
         elif isinstance(message, msg.Reply | msg.Renewed):
             self.copy.on_message(message)
@@ -341,6 +388,8 @@ class NetworkLink(NodeLink):
     @override
     def on_status(self, message: msg.NodeStatus) -> None:
         """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
+        if message.status.term > self.term:  # with another leader, other nodes may be the slow ones
+            self._accepted_lag, self._overdue.patience = FAILOVER_AFTER, PATIENCE
         super().on_status(message)
         search = self.search
         known = search.addresses if message.route is None else search.given
@@ -348,6 +397,7 @@ class NetworkLink(NodeLink):
         search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *peers])]))
         if self._arrived_at is None:
             self._arrived_at = self.clock()
+            search.look_ahead(self._arrived_at)
         if message.route is not None and self.copy.is_readable:
             search.end_attempts()
 

@@ -12,6 +12,8 @@ Rules:
 5. A refusal of the token stops the copy only if it comes from the cluster that has accepted the process before. Any
    other node at that address would refuse a valid token, too. If it shows that its cluster was restored or recovered
    from that one, rule 4 applies.
+6. DNS may be down when the process needs another node. So the members' names are looked up as soon as they are known,
+   and each keeps its targets until another lookup succeeds.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ ATTEMPT_TIMEOUT = 5.0  # seconds
 RETRY_PAUSE = 0.25  # seconds before a host that has failed is tried again
 LOOKUP_INTERVAL = 0.02  # how often to check whether a host name has been looked up, in seconds
 LOOKUP_VALID = 1.0  # seconds before a name is looked up again, if a node is needed
+LOOKUP_RETRY = 30.0  # seconds before a name without targets is looked up again, if no node is needed
 LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
 
 FOREIGN = (
@@ -50,6 +53,13 @@ class DialedConnection(FrameConnection, Protocol):
     @property
     def received_at(self) -> float:
         """When the last bytes arrived, on this process's clock."""
+
+    @property
+    def arriving(self) -> int:
+        """The size of the message of which only a part has arrived, or 0."""
+
+    def progress(self) -> tuple[int, int]:
+        """Return how many bytes have reached the other machine, and about how many have yet to."""
 
     def is_open(self) -> bool:
         """Whether both sides have authenticated. Raises `ReplidictError` if that has failed."""
@@ -169,7 +179,7 @@ class NodeSearch:
         """Begin another attempt if one is due, and return a connection that has opened. The other attempts continue
         until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone (rule 4), and
         `AccessDenied` if its token is (rule 5)."""
-        self._resolve(now)
+        self._resolve(now, self.addresses)
         ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
         if ready and now >= self._attempt_at and not self._awaits_names(now):
             self._begin_attempt(min(ready, key=lambda host: (host.tried_at, self._rng.random())), now)
@@ -198,12 +208,29 @@ class NodeSearch:
             raise AccessDenied(f"the node {host.address} refuses this process: {why}") from None
         return StorageError(RESTORED) if connection.is_refused_by(self.origin) else ReplidictError(FOREIGN)
 
-    def _resolve(self, now: float) -> None:
-        """Bring the list of hosts up to date. A name keeps its old targets until a lookup succeeds."""
+    def look_ahead(self, now: float) -> None:
+        """Look up the names that have no targets yet, while the process has a node (rule 6)."""
+        wanted = [
+            address
+            for address in self.addresses
+            if (name := self._names.get(address)) is None
+            or name.asked_at is not None
+            or (not name.targets and now >= name.valid_until + LOOKUP_RETRY)
+        ]
+        if wanted:
+            self._resolve(now, wanted)
+
+    def inherit(self, parent: NodeSearch) -> None:
+        """Take over what the parent of this forked process knows about the cluster."""
+        self.addresses, self.trusted, self.identity = parent.addresses, parent.trusted, parent.identity
+        self._names = {address: _Name(name.targets) for address, name in parent._names.items()}
+
+    def _resolve(self, now: float, wanted: Sequence[str]) -> None:
+        """Look up these addresses if that is due, and bring the list of hosts up to date."""
         self._names = names = {address: self._names.get(address) or _Name() for address in self.addresses}
         hosts: dict[Any, Host] = {}
         for address, name in names.items():
-            if now >= name.valid_until:
+            if now >= name.valid_until and address in wanted:
                 self._look_up(address, name, now)
             for target in name.targets:
                 hosts.setdefault(target, self._hosts.get(target) or Host(address, target))
@@ -237,6 +264,12 @@ class NodeSearch:
         _end_attempt(host)
         host.failure, host.tried_at, host.retry_at = error, now, now + RETRY_PAUSE
         self._attempt_at = -inf
+
+    def postpone(self, address: str, now: float) -> None:
+        """Try the hosts of this address after the others, but before one that fails now."""
+        for target in self._names.get(address, _Name()).targets:
+            if (host := self._hosts.get(target)) is not None and host.attempt is None:
+                host.tried_at = now - RETRY_PAUSE
 
     @property
     def origin(self) -> str:

@@ -131,6 +131,10 @@ class RemoteCopy(DictCopy):
         return self.link.needed
 
     @override
+    def slow_link(self) -> str | None:
+        return self.link.slowness()
+
+    @override
     def status(self) -> Status:
         reported, machine = self.link.known_status, self.machine
         changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}

@@ -31,6 +31,7 @@ if sys.platform == "win32":
 else:
     import fcntl
     import resource
+    import termios
 
 BINARY = getattr(os, "O_BINARY", 0)
 """A flag for `os.open`. Without it, Windows converts the line endings."""
@@ -229,6 +230,15 @@ def listen_alone(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
     else:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def unacknowledged_bytes(sock: socket.socket) -> int:
+    """Return how many bytes a TCP socket has accepted that have not reached the other machine, or 0 if the system
+    doesn't tell."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return 0
 
 
 def usable_host(host: str) -> str:

@@ -226,7 +226,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 self._send_status(process)
                 effects.report_progress(state.commit_index)
                 self._send_effects_now(process, effects)
-            self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied))
+            leader_age = age if state.is_leader else engine.follower.leader_age
+            self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied, leader_age))
 
     # -- access tokens ------------------------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ from replidict.transport.timeouts import Timeouts
 #    it and accepts the incoming one. If the outgoing connection is already open, the node refuses incoming ones for
 #    `MISSED_CALL` seconds. Later ones are accepted, because a peer that reconnects must have lost the first connection.
 # 3. While a peer is unreachable, each kind of connection failure is logged only once.
+# 4. Each attempt looks the peer's name up again. While that fails or hangs, the last answer is used.
 
 
 # The reconnect backoff: the initial and maximum delay in seconds, and the growth factor.
@@ -65,6 +66,8 @@ class Pair:
         self.looked_up_since = now
         self.targets: list[Target] = []
         """The socket addresses that this side has yet to try."""
+        self.remembered: list[Target] = []
+        """The last answer to a lookup of `address` (rule 4)."""
         self._pause = PAUSE_FIRST
         self._turned_at = now  # when `live` was last opened or lost
         self._logged: set[str] = set()  # the kinds of failures logged since the last connection
@@ -80,6 +83,7 @@ class Pair:
         """Call the peer at this address from now on."""
         if address != self.address:
             self.address, self.targets, self.lookup, self.due = address, [], None, -inf
+            self.remembered = []
             self._logged.clear()
 
     def should_call(self, now: float) -> bool:
@@ -121,10 +125,13 @@ class Pair:
                 level = logging.INFO
             else:
                 code = "missed"
-        if code in self._logged:
-            return None
+        return level if self.is_news(code) else None
+
+    def is_news(self, code: str) -> bool:
+        """Record a kind of failure. Returns whether it is the first of its kind since the last connection."""
+        is_first = code not in self._logged
         self._logged.add(code)
-        return level
+        return is_first
 
     def _wait(self, now: float) -> None:
         """Schedule a retry with backoff, or an immediate one if the peer has an untried socket address."""
@@ -141,6 +148,7 @@ class Pair:
 
 LINES_PER_PEER = 5  # the maximum number of log lines per minute for each peer and log level
 LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
+LOOKUP_PATIENCE = 0.1  # how long to wait for a lookup before the previous answer is used, in seconds
 PROBE_INTERVAL = 0.002  # how often to check whether a probe has finished, in seconds
 LOOKUP_JOIN = 2.0  # how long `close` waits for lookups and probes, in seconds
 
@@ -182,7 +190,7 @@ class Dialing:
         return False
 
     def _find(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
-        """Return the socket addresses of a peer, or an empty list while its name is being looked up."""
+        """Return the socket addresses of a peer, or an empty list while it has to wait for a lookup."""
         if self._loopback_only and not is_loopback(host):
             raise ReplidictError(
                 "it is not a loopback address, and this node connects to others only with secret= or tls="
@@ -192,9 +200,23 @@ class Dialing:
                 return targets
             peer.lookup, peer.looked_up_since = self._begin(partial(look_up, host, port), "replidict-lookup"), now
         if not peer.lookup.done():
-            return []
+            if not peer.remembered or now < peer.looked_up_since + LOOKUP_PATIENCE:
+                return []
+            return self._fall_back(peer, now, f"DNS is slow to answer for {host!r}")
         lookup, peer.lookup = peer.lookup, None
-        return lookup.result()
+        try:
+            peer.remembered = lookup.result()
+        except ReplidictError as error:
+            if not peer.remembered:
+                raise
+            return self._fall_back(peer, now, str(error))
+        return list(peer.remembered)
+
+    def _fall_back(self, peer: Pair, now: float, why: str) -> list[Target]:
+        if peer.is_news("remembered"):
+            text = f"tries {peer.address} at its last known IP address, because {why}"
+            self._log_throttle.log(f"the name of {peer.address}", now, text)
+        return list(peer.remembered)
 
     def failed(self, peer: Pair, now: float, code: str, text: str) -> None:
         """Handle a failed attempt to connect."""

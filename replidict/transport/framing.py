@@ -65,6 +65,11 @@ class FrameReader:
         """How many bytes of an incomplete frame are buffered."""
         return len(self._buffer)
 
+    @property
+    def expected(self) -> int:
+        """The length of the incomplete frame's body, or 0 if there is none."""
+        return int.from_bytes(self._buffer[:4], "big") if len(self._buffer) >= 4 else 0
+
     def whole(self, data: bytes | memoryview) -> bytearray | None:
         """Return the frame's body if `data` is exactly one frame, which is the usual case. Otherwise, return None: the
         caller must then pass `data` to `cut`."""

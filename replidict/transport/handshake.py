@@ -414,6 +414,11 @@ class WireSession:
         """How many bytes of an incomplete message are buffered."""
         return self._reader.held
 
+    @property
+    def arriving(self) -> int:
+        """The full size of the incomplete message, or 0 if there is none."""
+        return self._reader.expected
+
     def forget(self) -> None:
         """Discard the bytes of an incomplete message."""
         self._reader.forget()

@@ -11,6 +11,7 @@ from pysyncobj.poller import Poller
 
 from replidict.errors import ReplidictError, SecurityError
 from replidict.options import FRAME_MAX
+from replidict.runtime.operating_system import unacknowledged_bytes
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.transport.framing import WireError, frame
@@ -80,6 +81,17 @@ class OutgoingConnection(ProcessConnection):
     def received_at(self) -> float:
         """When the last bytes arrived."""
         return self._connection.heard_at
+
+    @property
+    def arriving(self) -> int:
+        """The size of the message of which only a part has arrived, or 0."""
+        return self._connection.session.arriving
+
+    def progress(self) -> tuple[int, int]:
+        """Return how many bytes have reached the other machine, and about how many have yet to."""
+        connection = self._connection
+        buffered = unacknowledged_bytes(connection.sock)
+        return connection.taken - buffered, buffered + len(connection.on_wire) + connection.queued
 
     def is_open(self) -> bool:
         """Whether the handshake is complete. Raises `SecurityError` if it has failed because of the credentials, and

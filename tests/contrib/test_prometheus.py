@@ -13,6 +13,7 @@ from replidict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from replidict.http import asgi
 from replidict.testing import Cluster
+from tests.support.clusters import cluster, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -130,3 +131,19 @@ def test_no_counter_drops_when_a_quota_is_removed(d):
     before = counters()
     d.set_quota("a/", None)
     assert [name for name, value in counters().items() if value < before[name]] == []
+
+
+def test_the_leader_exports_its_round_trips(tmp_path):
+    """There is one for each other member. Followers export none, but `members` has them everywhere."""
+
+    def exported(node):
+        samples = [sample for family in Collector(node).collect() for sample in family.samples]
+        return {each.labels["peer"] for each in samples if each.name == "replidict_peer_round_trip_seconds"}
+
+    def is_right(node):
+        status, timed = node.status(), {each.address for each in node.members() if each.round_trip}
+        followers = {status.address, *status.peers} - {status.leader}
+        return timed == followers and exported(node) == (followers if status.is_leader else set())
+
+    with cluster(tmp_path) as nodes:
+        wait_until(lambda: all(map(is_right, nodes)), "the round trips are known")

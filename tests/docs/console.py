@@ -43,6 +43,7 @@ _VOLATILE = [
     (r"^(set|get|get --local) +\d.*", r"\1 FIGURES"),
     (r"^ *\d+ +\d+ +(yes|unknown) ", r"N N \1 "),
     (r"(localhost:\d+) +\d+ +\d+ +", r"\1 N N "),
+    (r"(?<=SECONDS ago )(\d+\.\d ms|-)(?= )", "ROUND_TRIP"),  # the leader, which may be any member, has none
     (r"\b\d+\.\d+\b", "FLOAT"),
     (r'("(term|match_index|commit_index|applied_index|digest_index|log_entries|log_bytes)": ?)\d+', r"\1N"),
     (r"\b((term|log entry|the last of term|entries|up to|at least|to) )\d+", r"\1N"),

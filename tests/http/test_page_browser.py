@@ -124,6 +124,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             rows = browser.texts("#members tbody tr")
             assert {row.split()[0] for row in rows} >= {addresses[number] for number in range(3) if number != shown}
             browser.shows("#members tbody tr", "this node")
+            browser.shows("#members tbody td:last-child", " ms")
             assert named_leader(rows) == [addresses[leader]]
             assert browser.text("#state") == "live"
             browser.shows("#voter-count", "failure tolerance 1")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from replidict import NotCommitted, ReadTimeout
+from replidict.raft import handover
 from tests.support.clusters import cluster, leader_of, node_of, wait_for_leader, wait_until, wire_of
 
 
@@ -16,8 +19,9 @@ def links_down(node):
     return {member.address: member.disconnected for member in node.members() if member.disconnected}
 
 
-def test_errors_and_members_name_the_link_that_is_down(tmp_path):
+def test_errors_and_members_name_the_link_that_is_down(tmp_path, monkeypatch):
     """Every member lists the link, whether or not it is one of its ends, and whether or not the leader is."""
+    monkeypatch.setattr(handover, "STEADY", inf)  # otherwise the third member would soon take over
     with cluster(tmp_path) as nodes:
         wait_for_leader(nodes, 600.0)
         leader = leader_of(nodes)

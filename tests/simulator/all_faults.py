@@ -53,6 +53,8 @@ class AllFaults(Nemesis):
             kinds += [kind for kind in ("clone", "narrow link") if other.random() < 0.25]
             kinds += ["outage"] if random.Random(f"{cluster.seed} outage").random() < 0.3 else []
             kinds += [kind for kind in ("disk hangs", "disk of the leader hangs") if other.random() < 0.2]
+            links = random.Random(f"{cluster.seed} links")
+            kinds += [kind for kind in ("narrow one way", "large messages stall") if links.random() < 0.15]
         pace = rng.choice((0.3, 1.0, 2.0, 5.0)), rng.choice((0.05, 0.5, 2.0, 5.0))
         super().__init__(cluster, rng, drift=drift, kinds=kinds, pace=pace)
         self._table |= {
@@ -67,6 +69,8 @@ class AllFaults(Nemesis):
             "backups": self._back_up,
             "clone": self._clone,
             "outage": self._outage_with_reboots,
+            "narrow one way": partial(self._limit_one_way, cluster.network.bandwidth, (3_000, 10_000, 30_000)),
+            "large messages stall": partial(self._limit_one_way, cluster.network.mtu, (300, 1400)),
             **refusals,
             **(changes or {}),
         }
@@ -94,6 +98,16 @@ class AllFaults(Nemesis):
         for machine in self._cluster.machines.values():
             if self._rng.random() < 0.5:
                 machine.reboot(self._rng.uniform(1.0, 20_000.0))
+        return True
+
+    def _limit_one_way(self, limits: dict[tuple[str, str], Any], choices: Sequence[int]) -> bool:
+        """Limit either what a machine sends or what it receives. It is often the leader."""
+        address = (self._rng.choice((self._leader(), None)) or self._machine()).address
+        sends, limit = self._rng.random() < 0.5, self._rng.choice(choices)
+        for other in self._cluster.machines:
+            direction = (address, other) if sends else (other, address)
+            limits[direction] = limit
+            self._later(partial(limits.pop, direction, None), 3.0)
         return True
 
     def _clone(self) -> bool:

@@ -17,7 +17,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.member_scenarios import change, made
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.scenarios import a_leader, leader, put, until, without_handovers
 
 REPLACE_AFTER, FORGET_AFTER = 15.0, 25.0
 
@@ -261,6 +261,7 @@ def a_node_that_was_cut_off_leads(cluster: Cluster) -> None:
 def one_link_is_down(cluster: Cluster) -> None:
     """A voter that only the leader can't reach is not silent. It keeps its vote while it has all entries."""
     first, (far, _), _ = start(cluster)
+    without_handovers(cluster)
     before = members(cluster)
     cluster.network.block([(first.address, far.address), (far.address, first.address)])
     wait(cluster, REPLACE_AFTER + 10)

@@ -7,6 +7,7 @@ Rules:
    when it resumes.
 3. If a node's process ends, its connections are closed. If its machine loses power, they just go silent.
 4. `Network.bandwidth` limits each connection. A frame waits for those before it, and its bytes arrive gradually.
+5. A frame that exceeds `Network.mtu` waits as in a blocked direction, and holds up those behind it.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 from replidict.copy.locks import HELD, LockSpec
@@ -50,7 +52,8 @@ class SimulatedEnd:
         self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
         self.token_id, self.old_secret = None, False
         self.unread, self._free_at = 0, 0.0
-        self._in_flight: deque[Callable[[], None]] = deque()
+        self.arriving = self._sent = self._delivered = 0
+        self._in_flight: deque[tuple[Callable[[], None], int]] = deque()  # each event with its bytes
         self.listen(lambda body: None, lambda: None)
 
     @property
@@ -76,15 +79,21 @@ class SimulatedEnd:
     def is_refused_by(self, identity: str) -> bool:
         return False
 
+    def progress(self) -> tuple[int, int]:
+        return self._delivered, self._sent - self._delivered
+
     def send(self, body: bytes) -> None:
         if not self.dead:
             self.unread += 1
+            left = len(body)
             if rate := self._world.network.bandwidth.get((self.name, self.other.name)):  # rule 4
                 self._free_at = max(self._free_at, self._world.loop.now)
-                for _ in range(len(body) // PACKET_BYTES):
+                while left > PACKET_BYTES:
+                    left -= PACKET_BYTES
                     self._free_at += PACKET_BYTES / rate
-                    self.post(self.other._hear)
-            self.post(partial(self.other._receive, bytearray(body)))
+                    self.post(partial(self.other._hear, len(body)), PACKET_BYTES)
+                self._free_at += left / rate
+            self.post(partial(self.other._receive, bytearray(body)), left)
 
     def close(self, why: str = "closed") -> None:
         if not self.dead:
@@ -92,22 +101,27 @@ class SimulatedEnd:
             self._on_activity()
             self.post(partial(self.other.close, "the other side closed it"))
 
-    def post(self, event: Callable[[], None]) -> None:
+    def post(self, event: Callable[[], None], size: int = 0) -> None:
         """Have the owner of the other end call a function, after everything that was posted before (rule 2)."""
-        self._in_flight.append(event)
+        self._in_flight.append((event, size))
+        self._sent += size
         delay = self._world.network.slow.get((self.name, self.other.name), 0.0)
         delay += max(self._free_at - self._world.loop.now, 0.0)
         self._world.loop.after(delay + self._rng.uniform(0.0002, 0.01), self._arrive)
 
     def _arrive(self) -> None:
-        if self._world.network.blocked[self.name, self.other.name]:
+        network, direction = self._world.network, (self.name, self.other.name)
+        event, size = self._in_flight[0]
+        if network.blocked[direction] or size > network.mtu.get(direction, inf):
             if not self.other.dead and not self.dead:
                 self._world.loop.after(RETRANSMIT_AFTER, self._arrive)
         else:
-            self.other.run(self._in_flight.popleft())
+            self._in_flight.popleft()
+            self._delivered += size
+            self.other.run(event)
 
-    def _hear(self) -> None:
-        self.received_at = self._clock()
+    def _hear(self, arriving: int = 0) -> None:
+        self.received_at, self.arriving = self._clock(), arriving
 
     def _receive(self, body: bytearray) -> None:
         was_full = self.other.full

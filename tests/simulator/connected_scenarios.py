@@ -72,10 +72,10 @@ def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
     process = connected(listeners, slow.address)
     request = hold_lock(cluster, process)
     _slow_down(cluster, slow.address)
-    put(first, 1, "x" * LARGE)
-    wait(cluster, 0.1)
+    put(first, 1, "x" * LARGE, "news")
+    until(cluster, lambda: process.copy.machine.find("news") is not None, "it has the news", 5.0)
     write = put_through(process, "progress")
-    until(cluster, lambda: write.answered, "its write is answered", 5.0)
+    until(cluster, lambda: write.answered, "its write is answered", 1.0)
     wait(cluster, 10.0)
     _keeps(request)
 

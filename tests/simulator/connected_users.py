@@ -352,12 +352,14 @@ class ConnectedPrograms:
         raise Violation("progress", f"{process.name} has stopped: {process.copy.failure}")
 
     def _inject(self) -> None:
-        """Pause a process, reset its connection, or cut it off from its node or from all, in one or both directions."""
+        """Pause a process, reset its connection, or cut it off from its node or from all, in one or both directions.
+        In every fourth seed, it may also limit the size of messages, or the bandwidth, in one direction."""
         if self._stopped:
             return
         cluster, rng = self._cluster, self._rng
         cluster.loop.after(rng.expovariate(1 / 1.5), self._inject)
-        process, fault = rng.choice(self._users).process, rng.choice(("pause", "reset", "reset", "cut", "cut"))
+        faults = ["pause", "reset", "reset", "cut", "cut"] + ["limit"] * (2 if cluster.seed % 4 == 3 else 0)
+        process, fault = rng.choice(self._users).process, rng.choice(faults)
         cluster.trace.note(process.name, fault, process.link.address)
         if fault == "reset":
             if process.link.connection is not None:
@@ -365,6 +367,11 @@ class ConnectedPrograms:
             return
         if fault == "pause":
             process.paused, end = True, process.resume
+        elif fault == "limit":
+            limits = rng.choice((cluster.network.mtu, cluster.network.bandwidth))
+            direction = rng.choice(both_ways(process.name, [process.link.address]))
+            limits[direction] = 100 if limits is cluster.network.mtu else 2_000
+            end = partial(limits.pop, direction, None)
         else:
             directions = both_ways(process.name, rng.choice(([process.link.address], cluster.machines)))
             directions = rng.choice((directions, directions[::2], directions[1::2]))

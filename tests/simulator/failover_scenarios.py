@@ -7,7 +7,7 @@ from dataclasses import replace
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, leader, until
+from tests.simulator.scenarios import a_leader, leader, until, without_handovers
 
 
 def _a_leader_without_lease(cluster: Cluster) -> Machine:
@@ -69,6 +69,7 @@ def who_alone_is_refused_disturbs_nobody(cluster: Cluster) -> None:
     first = _a_leader_without_lease(cluster)
     term = _term(first)
     other = next(machine for machine in cluster.machines.values() if machine is not first)
+    without_handovers(cluster)
     pairs = _refusing(cluster, first, other)
     cluster.loop.run_until(cluster.loop.now + 5)
     _leads_on(cluster, first, term)

@@ -42,6 +42,13 @@ def leader(cluster: Cluster) -> Machine | None:
     return max(found, key=lambda m: m.node.engine.state.term if m.node is not None else 0, default=None)
 
 
+def without_handovers(cluster: Cluster) -> None:
+    """Keep the leader from handing over, as it would to a member that reaches more members."""
+    for machine in cluster.machines.values():
+        if machine.node is not None:
+            machine.node.engine.handover.decline()
+
+
 def a_leader(cluster: Cluster) -> Machine:
     """Wait for a leader that has committed an entry of its term, and whose log is committed on all running nodes."""
 

@@ -1,8 +1,8 @@
-"""Programs that offer more writes than the cluster can take. The capacity is that of the leader's lines."""
+"""Programs that offer more writes than the cluster can take. The capacity is that of the members' lines."""
 
 from collections import Counter
 from contextlib import contextmanager
-from itertools import count
+from itertools import count, permutations
 
 import pytest
 
@@ -28,7 +28,7 @@ def limited():
     """Yield a cluster that can take `CAPACITY` writes per second, its listeners, and its leader."""
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
-        cluster.network.bandwidth |= {(leader.address, other): CAPACITY * SIZE for other in cluster.machines}
+        cluster.network.bandwidth |= dict.fromkeys(permutations(cluster.machines, 2), CAPACITY * SIZE)
         yield cluster, listeners, leader
 
 

@@ -294,6 +294,21 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     serves(net, [moved, two])
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
+    """They use the last answer, and say so."""
+    names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
+    a, b = f"a.test:{free_port()}", f"b.test:{free_port()}"
+    one, two = net.host(a, [b]), net.host(b, [a])
+    net.run(lambda: one.up and two.up)
+    (names.answers if hangs else names.known).clear()
+    one.wire.close_peer(Node(b))
+    net.run(lambda: not two.up)
+    net.run(lambda: one.up and two.up)
+    names.answers.set()
+    assert "at its last known IP address" in caplog.text
+
+
 def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
     """The node goes on while another thread looks up a name. If the lookup takes long, a warning is logged."""
     names.answers.clear()

@@ -121,7 +121,7 @@ function figures({status, disk_bytes}) {
 // Show the members. This node's status names the leader, and `known` is the list that the leader gave when it was last
 // asked. It may be empty.
 function members({status, members: known}) {
-  const unknown = {voter: true, match_index: null, last_contact: null, release: null};
+  const unknown = {voter: true, match_index: null, last_contact: null, round_trip: null, release: null};
   const here = status.address ?? "local";
   const addresses = known.length ? known : [here, ...status.peers].sort().map((address) => ({...unknown, address}));
   const led = status.leader !== null;
@@ -141,6 +141,7 @@ function members({status, members: known}) {
       member.release ?? "–",
       behind === null ? "–" : count(behind),
       contact(member, led, leads, reached),
+      roundTrip(member, led && !leads),
     ];
   });
   fillTable(byId("members"), rows);
@@ -164,6 +165,11 @@ function contact({last_contact}, led, leads, reached) {
   if (last_contact === null || !led) return "–";
   if (last_contact < 1) return "now";
   return [`${duration(last_contact)} ago`, last_contact > LATE ? "late" : ""];
+}
+
+function roundTrip({round_trip: seconds}, follows) {
+  if (seconds === null || !follows) return "–";
+  return `${(seconds * 1000).toFixed(seconds < 0.01 ? 1 : 0)} ms`;
 }
 
 function charts({runs_node: runsNode, recent: {interval, intervals, known, counted}}) {

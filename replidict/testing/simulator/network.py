@@ -44,6 +44,8 @@ from replidict.version import Release
 #    arrive bit by bit.
 # 8. A machine's name on the network, its *endpoint*, is normally its address. A clone has an endpoint of its own. It
 #    can call others, but calls to its address reach the original. A machine that moves keeps its endpoint.
+# 9. A direction may lose large packets, as with a wrong MTU. A large message then holds up all later ones, until the
+#    receiver drops the silent connection. A new connection works until its first large message.
 
 
 SILENCE_TIMEOUT, HANDSHAKE_TIMEOUT = Timeouts().silence, Timeouts().handshake
@@ -137,6 +139,7 @@ class Network:
         self.blocked = Counter[tuple[str, str]]()  # (sender, receiver) -> number of `block` calls in effect
         self.slow: dict[tuple[str, str], float] = {}
         self.bandwidth: dict[tuple[str, str], float] = {}  # (sender, receiver) -> bytes per second, if limited
+        self.mtu: dict[tuple[str, str], int] = {}  # (sender, receiver) -> the largest message that arrives (rule 9)
         self.refusing = Counter[frozenset[str]]()  # pair -> number of `refuse_between` calls in effect
         self.filter: Callable[[str, str, Message], bool] | None = None  # for tests: whether to deliver a message
         self._transports: dict[str, SimulatedTransport] = {}  # the transports of running nodes, by address
@@ -335,6 +338,7 @@ class Network:
         """End all network faults."""
         self.slow.clear()
         self.bandwidth.clear()
+        self.mtu.clear()
         self.refusing.clear()
         self.heavy_tail = 0.0
         blocked = list(self.blocked)
@@ -400,6 +404,10 @@ class Network:
         if channel.stalled or self.blocked[connection.other(receiver), receiver]:
             if not connection.cut:
                 channel.stalled.append((number, kind, data))
+            return
+        if len(data) > self.mtu.get((connection.other(receiver), receiver), inf):
+            channel.stalled.append((number, kind, data))
+            self.loop.after(SILENCE_TIMEOUT, partial(self.cut, connection))
             return
         channel.delivered += 1
         channel.bytes -= len(data)

@@ -42,6 +42,7 @@ from tests.simulator.mutants import (
     partial_copies,
     quotas,
     repairs,
+    slow_links,
     state,
     watches,
 )
@@ -66,6 +67,7 @@ __all__ = [
     "partial_copies",
     "quotas",
     "repairs",
+    "slow_links",
     "state",
     "watches",
     "without",

@@ -1,0 +1,168 @@
+"""Finds out whether the leader's own links slow the cluster down, and which voters have better ones.
+
+Late answers alone don't show that. They are just as late if the members are far apart or overloaded, and then another
+leader would do no better.
+
+Rules:
+
+1. An answer is late after `LATE_HEARTBEATS` heartbeats. A *slowdown* begins when the majority is late, and ends when
+   it has not been late for `CALM` seconds.
+2. The leader hands over if the slowdown has lasted for `LASTING` seconds, a voter has passed a trial, and the majority
+   is still late. So a single large entry moves nothing: the request for the trial arrives only after it.
+3. The leader asks each voter for a *trial*: to send the other voters as many bytes as the leader has had in
+   flight. The voter passes if a majority answers `FASTER` times as fast as it answers the leader, `REPEATS` times in a
+   row. A trial writes nothing to disk, so the voter's slowest recent commit is added to its time.
+4. Trials add to the load, so the pause between them doubles while the slowdown lasts.
+5. The leader also times a few messages per second to each member, and logs a member that keeps answering late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+
+from replidict.protocol.peer_messages import TRIAL_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
+from replidict.raft.outbox import Outbox
+from replidict.raft.state import Peer, QuorumRounds, RaftState
+
+LATE_HEARTBEATS = 2
+CALM = 1.5  # seconds
+
+LASTING = 2.0
+"""For how many seconds answers must be late before the leader hands over, or logs a warning."""
+
+FASTER, REPEATS = 4, 3
+
+FIRST_PAUSE, LONGEST_PAUSE = 1.0, 60.0
+"""The seconds between two trials (rule 4)."""
+
+TRIAL_LEVEL = 7
+"""The feature level of the first release that knows `TryLinks`."""
+
+
+@dataclass
+class _Slowdown:
+    term: int
+    began_at: float
+    late_at: float = -inf
+    trial_at: float = -inf
+    pause: float = FIRST_PAUSE
+    most_in_flight: dict[str, int] = field(default_factory=dict)  # in bytes, by peer
+    passed: set[str] = field(default_factory=set)  # the voters that have passed their last trial
+
+
+class SlowLinks:
+    """Watches the leader's links, and runs the trials on the other voters."""
+
+    def __init__(
+        self, state: RaftState, outbox: Outbox, rounds: QuorumRounds, slowest_commit: Callable[[], float]
+    ) -> None:
+        self._state, self._outbox, self._rounds, self._slowest_commit = state, outbox, rounds, slowest_commit
+        self._late_after = LATE_HEARTBEATS * state.options.heartbeat
+        self._slowdown: _Slowdown | None = None
+        self.majority_wait = 0.0
+        """For how many seconds the leader had been waiting for a majority at the last `check`."""
+
+    # -- the leader ---------------------------------------------------------------------------------------------------
+
+    def check(self, now: float) -> set[str]:
+        """Return the voters that should take over because their links are better. Call this a few times per second."""
+        state = self._state
+        for peer in state.peers.values():
+            self._watch(peer, now)
+        self.majority_wait = self._rounds.waited(now)
+        if self.majority_wait <= self._late_after:
+            return set()
+        slowdown = self._slowdown
+        if slowdown is None or slowdown.term != state.term or now >= slowdown.late_at + CALM:
+            slowdown = self._slowdown = _Slowdown(state.term, now)
+        slowdown.late_at = now
+        for address, peer in state.peers.items():
+            slowdown.most_in_flight[address] = max(slowdown.most_in_flight.get(address, 1), peer.in_flight_bytes)
+        if now >= slowdown.trial_at:
+            slowdown.trial_at, slowdown.pause = now + slowdown.pause, min(2 * slowdown.pause, LONGEST_PAUSE)
+            self._ask_for_trials(slowdown)
+        return slowdown.passed if now >= slowdown.began_at + LASTING else set()
+
+    def is_late(self, peer: Peer) -> bool:
+        """Whether a peer answers late, and much later than another one."""
+        if peer.round_trip.late_since is None:
+            return False
+        trips = self._state.round_trips()
+        return trips[peer.address] > FASTER * min(trips.values())
+
+    def _watch(self, peer: Peer, now: float) -> None:
+        """Have the next message to a peer timed, and warn once if it keeps answering late (rule 5)."""
+        trip = peer.round_trip
+        trip.is_wanted = trip.round == inf
+        seconds = trip.seconds(now)
+        if seconds is None or seconds <= self._late_after:
+            if now >= trip.late_at + CALM:
+                trip.late_since = None
+            return
+        trip.late_at = now
+        if trip.late_since is None:
+            trip.late_since, trip.is_logged = now, False
+        elif now >= trip.late_since + LASTING and not trip.is_logged:
+            trip.is_logged = True
+            text = f"{peer.address} takes {seconds:.2f} s to answer: the link to it is slow, or either end is busy"
+            self._state.warn(f"the link to {peer.address}", text)
+
+    def _ask_for_trials(self, slowdown: _Slowdown) -> None:
+        for peer in self._other_voters():
+            if peer.release is not None and peer.release.level >= TRIAL_LEVEL:
+                in_flight = slowdown.most_in_flight[peer.address]
+                size = min(in_flight, TRIAL_BYTES)
+                within = self.majority_wait / FASTER * size / in_flight
+                self._outbox.ask(peer, TryLinks, partial(self._on_tried, slowdown, peer.address), size, within)
+
+    def _on_tried(self, slowdown: _Slowdown, address: str, reply: LinksTried | None) -> None:
+        if reply is not None and reply.passed:
+            slowdown.passed.add(address)
+        else:
+            slowdown.passed.discard(address)
+
+    def _other_voters(self) -> list[Peer]:
+        """Return the connected voters, except for the leader."""
+        state = self._state
+        wanted = state.members.voters - {state.leader}
+        return [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
+
+    # -- the other voters ---------------------------------------------------------------------------------------------
+
+    def on_try_links(self, peer: Peer, request: TryLinks) -> None:
+        """Run a trial, and tell the leader the result (rule 3)."""
+        connection = peer.connections
+
+        def report(passed: bool) -> None:
+            self._outbox.answer(peer, connection, LinksTried(self._state.term, request.request_id, passed))
+
+        self._try(request, REPEATS, report)
+
+    def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
+        state = self._state
+        deadline, reached = state.clock() + request.within - self._slowest_commit(), {state.address}
+        awaited: set[str] = set()
+
+        def on_reply(address: str, reply: MembersReply | None) -> None:
+            if address not in awaited:
+                return
+            awaited.remove(address)
+            if reply is not None and state.clock() <= deadline:
+                reached.add(address)
+            if state.members.is_majority(reached):
+                awaited.clear()
+                if repeats > 1:
+                    self._try(request, repeats - 1, report)
+                else:
+                    report(True)
+            elif not awaited:
+                report(False)
+
+        for peer in self._other_voters():
+            if self._outbox.ask(peer, MembersRequest, partial(on_reply, peer.address), bytes(request.size)):
+                awaited.add(peer.address)
+        if not awaited:
+            report(False)

@@ -1,0 +1,106 @@
+"""Tells when a connected process has waited too long for its node, although bytes may still be arriving.
+
+Rules:
+
+1. The process leaves its node when its oldest unanswered ping or write is `PATIENCE` seconds old.
+2. A write counts only while the way from the process to the leader is slow, and `SLOWER` times as slow as the way from
+   the leader to its majority. Otherwise the write would wait just as long on any other node.
+3. Nothing is overdue behind a large transfer that makes progress, because a move would make it start over.
+4. Moving doesn't help if the process's own line is slow. So each move doubles the patience, until answers have been
+   prompt for `WELL_AFTER` seconds, or the leader changes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+
+from replidict.copy.proposals import SLOWEST_LINE, InFlight
+from replidict.protocol.copy_messages import Pong
+from replidict.remote.node_search import DialedConnection
+
+PATIENCE, PROMPT, WELL_AFTER = 3.0, 1.0, 16.0  # seconds
+SLOWER = 4
+
+LARGE_BYTES = int(PATIENCE * SLOWEST_LINE)
+"""A message of this size is a large transfer: it may take too long on a line that works."""
+
+
+class Overdue:
+    """The answers for which one process waits. All times are on its own clock."""
+
+    def __init__(self) -> None:
+        self.patience = PATIENCE
+        self._late_at = -inf
+        self.reset(-inf)
+
+    def reset(self, now: float) -> None:
+        """Start counting afresh, for a new connection."""
+        self._pings: deque[float] = deque()  # when the unanswered ones were sent
+        self._ping_since = self._write_since = inf
+        self._counts_from = now
+        self._staleness = 0.0  # the age of the node's copy, as of when its last answer arrived
+        self._leader_age = 0.0
+        self._delivered = 0
+        self.is_uploading = False
+        """Whether a large write is in flight."""
+        self.uploaded_at = -inf
+        """When the node's machine was last seen to take more of that write."""
+
+    @property
+    def due(self) -> float:
+        """When to leave the node, unless it answers first (rules 1 and 2)."""
+        since = min(self._ping_since, self._write_since) if self._is_on_the_links else self._ping_since
+        return max(since, self._counts_from) + self.patience
+
+    @property
+    def _is_on_the_links(self) -> bool:
+        """Whether a link may be what delays the writes (rule 2)."""
+        unanswered_for = self._pings[-1] - self._pings[0] if self._pings else 0.0
+        return max(self._staleness, unanswered_for) > max(PROMPT, SLOWER * self._leader_age)
+
+    def ping_wait(self, now: float) -> float:
+        """Return the age of the oldest unanswered ping, or 0. Thread-safe."""
+        return max(now - self._ping_since, 0.0)
+
+    def on_ping(self, now: float) -> None:
+        """Note that a ping was sent on the main connection."""
+        self._pings.append(now)
+        self._ping_since = self._pings[0]
+
+    def on_pong(self, pong: Pong, now: float) -> None:
+        """Note an answer on the main connection. The node may have skipped earlier pings."""
+        while self._pings and self._pings[0] <= pong.echo:
+            self._pings.popleft()
+        self._ping_since = self._pings[0] if self._pings else inf
+        self._staleness, self._leader_age = now - pong.echo + pong.age, pong.leader_age
+        if self._staleness > PROMPT:
+            self._late_at = now
+        elif now >= self._late_at + WELL_AFTER:
+            self.patience = PATIENCE
+
+    def observe(self, connection: DialedConnection, writes: InFlight | None, now: float) -> None:
+        """Look at what is on its way. Call this with each ping, and before acting on `due`."""
+        self._write_since, size = writes or (inf, 0)
+        self.is_uploading = size >= LARGE_BYTES
+        if self.is_uploading and self._upload_advances(connection, size, now):
+            self.excuse(now)
+        if connection.arriving >= LARGE_BYTES:
+            self.excuse(connection.received_at)
+
+    def _upload_advances(self, connection: DialedConnection, size: int, now: float) -> bool:
+        before = self._delivered
+        self._delivered, left = connection.progress()
+        if not left:  # the write is out of sight, perhaps in the buffer of a proxy
+            return now < max(self._write_since, self.uploaded_at) + size / SLOWEST_LINE
+        if self._delivered > before:
+            self.uploaded_at = now
+        return self._delivered > before
+
+    def excuse(self, until: float) -> None:
+        """Don't hold the time before `until` against the node."""
+        self._counts_from = max(self._counts_from, until)
+
+    def on_move(self, now: float) -> None:
+        """Be more patient with the next node (rule 4)."""
+        self.patience, self._late_at = 2 * self.patience, now
