@@ -26,7 +26,6 @@ from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.protocol.peer_messages import MembersAre, Number
 from replidict.status import LockInfo, Member, ProgramInfo, Status, TokenInfo
-from replidict.version import Release
 
 TIMEOUT_MAX = 3600.0  # seconds
 PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in total
@@ -413,7 +412,8 @@ class RepairQuestion(msgspec.Struct, frozen=True, array_like=True):
     applied: Number
     new_id: _Text
     address: _Text
-    release: Release
+    release: tuple[Number, _Text]
+    """The fields of `version.Release`."""
     has_moved_files: bool
     """Until then, the node only asks for approval, and the members don't change."""
     voter: bool

@@ -71,7 +71,7 @@ class RepairCoordinator:
         if state.log.term_at(state.last_applied) != state.term:
             return RepairVerdict("later", "it has only just been elected")
         name = self._name_of(question.old_id)
-        if why := self._lacks_data(question, name) or self._too_old(question.address, question.release):
+        if why := self._lacks_data(question, name) or self._too_old(question.address, Release(*question.release)):
             return RepairVerdict("elsewhere", why)
         if question.new_id in state.committed_members.node_ids.values():
             return self._admit(question)
