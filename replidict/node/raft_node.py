@@ -451,7 +451,7 @@ class RaftNode(DictCopy, EngineListener):
         """After a full step, advance the background work, and work out when the next timer is due."""
         engine = self.engine
         self._has_snapshot = engine.snapshots.under_way
-        self.store.note_applied(engine.state.last_applied)
+        self.store.note_applied(engine.state.last_applied, self.machine.term_ids.at(engine.state.last_applied))
         self._update_member_file()
         if self.last_repair.is_loading:
             self.last_repair.follow(self.loaded_at is not None)

@@ -410,6 +410,7 @@ class RepairQuestion(msgspec.Struct, frozen=True, array_like=True):
     origin: _Text
     old_id: _Text
     applied: Number
+    applied_term: Number
     new_id: _Text
     address: _Text
     release: tuple[Number, _Text]

@@ -69,6 +69,8 @@ class RepairRecord(msgspec.Struct, frozen=True):
     """What was damaged."""
     applied: int
     """The old node had applied the log at least up to this index."""
+    applied_term: int
+    """See `HighWaterMark.applied_term`."""
     folder: str
     """Where the old node's files go, relative to the directory."""
     voter: bool = False

@@ -6,6 +6,7 @@ Rules:
 
 1. The leader must have the damaged node's data: it has the same origin, lists that node's id, and has committed what
    that node had applied. The cluster id proves nothing, because two wiped founders make an empty cluster that has it.
+   Neither does an index without its term id, because a majority that was rolled back uses the same indexes again.
 2. A majority without the damaged member must have answered the leader since the node first asked. A lease doesn't
    count, because it may rest on that member's last answer.
 3. The old node must not be running, and the leader's own call to the address must reach its successor. Otherwise a
@@ -26,6 +27,7 @@ from replidict.raft.autopilot import CALL_VALID, NodeIdAt
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call
+from replidict.storage.high_water_mark import fingerprint
 from replidict.version import Release
 
 logger = Logger(__name__)
@@ -93,11 +95,16 @@ class RepairCoordinator:
         """Return why this leader's data can't replace that of the damaged node, or None (rule 1)."""
         if question.origin != self._origin():
             return "it leads a cluster that was founded anew, so this directory may have the only copy of the data"
-        if question.applied > self._state.commit_index:
+        if not self._has_committed(question.applied, question.applied_term):
             return "it lacks writes that this node had, so this directory may have the only copy of them"
         if name is None and not question.has_moved_files:
             return "it leads, but doesn't list this node, which was probably removed from the cluster"
         return None
+
+    def _has_committed(self, index: int, term: int) -> bool:
+        """Whether this entry is committed here. If either side doesn't know its term id, only the index counts."""
+        own_term = fingerprint(self._engine.machine.term_ids.at(index))
+        return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
 
     def _admit(self, question: RepairQuestion) -> RepairVerdict:
         if self._name_of(question.new_id) in self._state.members.voters:

@@ -79,9 +79,9 @@ class Repair:
             mark = read_mark(directory)
         except OSError as error:
             raise RepairRefusedError(f"its mark can't be read: {error}") from error
-        applied = 0 if mark is None else mark.applied
+        applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
         folder = unused_folder(directory, new_id)
-        return cls(directory, RepairRecord("asking", old, new_id, now, printable(finding, 1000), applied, folder))
+        return cls(directory, RepairRecord("asking", old, new_id, now, printable(finding, 1000), *applied, folder))
 
     @classmethod
     def resume(cls, directory: Path) -> Repair | None:
@@ -107,6 +107,7 @@ class Repair:
             origin=record.old.origin,
             old_id=record.old.node_id,
             applied=record.applied,
+            applied_term=record.applied_term,
             new_id=record.new_id,
             address=address,
             release=THIS,

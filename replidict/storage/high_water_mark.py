@@ -13,7 +13,7 @@ Rules:
    that happened. The last index of the database is compared with the mark's only if `cuts` is the same in both.
 4. A third sector stores the index up to which this node has applied its log. The log can't provide this index, because
    each entry records only the commit index at the time it was written. The sector is not updated after every entry, so
-   it may lag slightly.
+   it may lag slightly. It also identifies that entry's term, so that a repair can tell if the leader has the same log.
 5. What the mark says about the write-ahead log changes rarely, and is synced (see `write_ahead_log`).
 """
 
@@ -33,6 +33,7 @@ NAME = "mark"
 _SLOT = struct.Struct("<QQQQI")  # number, term, cuts, last index, vote
 _CRC = struct.Struct("<I")
 _APPLIED = struct.Struct("<Q")
+_APPLIED_TERM = struct.Struct("<QI")  # repeats the index, because an earlier release updates only `_APPLIED`
 _WAL = struct.Struct("<QQ")  # size, copied index
 _SECTOR = 4096  # distance between the slots, in bytes
 _WAL_AT = _SECTOR // 2  # in the block of the first slot, so that it needs no more room on a full disk
@@ -50,6 +51,9 @@ class HighWaterMark:
             )
             (self.applied,) = self._read(_APPLIED, 2 * _SECTOR)
             """This node has applied its log at least up to this index. 0 if that is unknown."""
+            index, term = self._read(_APPLIED_TERM, 2 * _SECTOR + _APPLIED.size + _CRC.size)
+            self.applied_term = term if index == self.applied else 0
+            """The `fingerprint` of that entry's term id (see `machine.term_ids`). 0 if that is unknown."""
             self.wal_bytes, self.copied_index = self._read(_WAL, _WAL_AT)
             """The write-ahead log has a header and at least `wal_bytes`, which is 0 if it may be empty or missing.
             The node has copied no log entry after `copied_index` from there to the database."""
@@ -74,7 +78,7 @@ class HighWaterMark:
         """Return a message that describes the problem if the database is behind the mark, or None if it is not."""
         if term < self._term:
             return f"its term is {term}, but this node has already acknowledged term {self._term}"
-        if term == self._term and self._vote not in (0, _vote(voted_for)):
+        if term == self._term and self._vote not in (0, fingerprint(voted_for)):
             return f"the vote that this node gave in term {term} is not in it"
         if cuts < self._cuts or (cuts == self._cuts and last_index < self._last_index):
             return f"its log ends at entry {last_index}, but this node has already acknowledged {self._last_index}"
@@ -83,14 +87,15 @@ class HighWaterMark:
     def note(self, vote: schema.Vote, last_index: int) -> None:
         """Record that this vote and the log up to `last_index` are on disk. Raises `OSError`."""
         self._number = number = self._number + 1
-        data = _SLOT.pack(number, vote.term, vote.cuts, last_index, _vote(vote.voted_for))
+        data = _SLOT.pack(number, vote.term, vote.cuts, last_index, fingerprint(vote.voted_for))
         write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), number % 2 * _SECTOR)
 
-    def note_applied(self, index: int) -> None:
+    def note_applied(self, index: int, term_id: str | None = None) -> None:
         """Record that this node has applied its log up to this index. Raises `OSError`."""
         self.applied = index
-        data = _APPLIED.pack(index)
-        write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), 2 * _SECTOR)
+        self.applied_term = fingerprint(term_id)
+        records = _APPLIED.pack(index), _APPLIED_TERM.pack(index, self.applied_term)
+        write_at(self._descriptor, b"".join(data + _CRC.pack(zlib.crc32(data)) for data in records), 2 * _SECTOR)
 
     def note_wal(self, size: int, copied_index: int = 0) -> None:
         """Durably record `wal_bytes` and `copied_index`, if they have changed. Raises `OSError`."""
@@ -119,5 +124,6 @@ def read_mark(directory: Path) -> HighWaterMark | None:
 
 
 @lru_cache
-def _vote(voted_for: str | None) -> int:
-    return 0 if voted_for is None else zlib.crc32(voted_for.encode()) or 1
+def fingerprint(text: str | None) -> int:
+    """Return the number that stands for a vote or a term id in the mark. It is 0 only for None."""
+    return 0 if text is None else zlib.crc32(text.encode()) or 1

@@ -376,12 +376,12 @@ class Store:
         self._vote = msgspec.structs.replace(self._vote, cuts=self._vote.cuts + 1)
         self.term_pending = True
 
-    def note_applied(self, index: int) -> None:
+    def note_applied(self, index: int, term_id: str | None = None) -> None:
         """Record in the high-water mark how far this node has applied its log. This is read when the node starts after
         a crash. Raises `StorageError`."""
         if self._mark is not None and index > self._mark.applied:
             try:
-                self._mark.note_applied(index)
+                self._mark.note_applied(index, term_id)
             except OSError as error:
                 if error.errno not in NO_ROOM:  # a restarted node can also learn the index from the leader
                     self._fail("write its mark", error)

@@ -71,6 +71,13 @@ def a_cluster_that_is_behind_repairs_nobody(cluster: Cluster) -> None:
     _is_refused(cluster, DamagedMachine(other))
 
 
+def a_cluster_with_another_log_repairs_nobody(cluster: Cluster) -> None:
+    _, (other, _) = start(cluster)
+    with closing(HighWaterMark(other.directory / "mark")) as mark:
+        mark.note_applied(other.node.machine.applied_index, "a term that was rolled back")
+    _is_refused(cluster, DamagedMachine(other))
+
+
 def another_node_answers_the_callback(cluster: Cluster) -> None:
     _, (other, _) = start(cluster)
     damaged = DamagedMachine(other)

@@ -36,6 +36,12 @@ def repair_only_from_newer_data() -> Replacements:
     yield _as_if(lambda leader: {"applied": 0})
 
 
+@mutant("repair leader 1", scenario=scenarios.a_cluster_with_another_log_repairs_nobody)
+def repair_only_from_the_same_log() -> Replacements:
+    """The last copy of some writes gives way to a cluster that was rolled back, and has written much since."""
+    yield _as_if(lambda leader: {"applied_term": 0})
+
+
 @mutant("repair leader 1", scenario=scenarios.a_removed_member_stays_out)
 def repair_only_listed_nodes() -> Replacements:
     """A removed member comes back by being damaged."""
