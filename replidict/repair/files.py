@@ -22,11 +22,11 @@ from replidict.storage import high_water_mark, last_run
 from replidict.storage.atomic_files import write_atomically
 from replidict.storage.damage import DISK_ADVICE
 from replidict.storage.database import UNSYNCED
+from replidict.storage.directory import MEMBER as MEMBER
 
 REPAIR_LEVEL = 7
 """The feature level from which a member can repair itself."""
 
-MEMBER = "member"
 REPAIR = "repair"
 DAMAGED = "damaged"
 

@@ -67,7 +67,8 @@ class LastRepair:
         """See `Status.repaired_at`."""
         self.old_id = "" if record is None else record.old.node_id
         """The id of the node that this one has replaced."""
-        self.is_loading = path.exists() and engine.state.commit_index < engine.store.joined_at
+        is_member = engine.store.promises is None
+        self.is_loading = path.exists() and (not is_member or engine.state.commit_index < engine.store.joined_at)
         """Whether the node has yet to receive the dict. This doesn't depend on the record being intact."""
         self._log_at = -inf
 

@@ -3,8 +3,8 @@
 Rules:
 
 1. One process uses a directory at a time (`DirectoryLock`). Only the user who created the files can read them.
-2. The database is created under a temporary name, synced and renamed. If there is a write-ahead log but the database
-   is missing or empty, the directory is damaged, not new.
+2. The database is created under a temporary name, synced and renamed. If it is missing or empty, but there is a
+   write-ahead log, a mark or the file `member`, the directory is damaged, not new.
 """
 
 from __future__ import annotations
@@ -47,6 +47,9 @@ second time; or it is a copy. See `leave_note`."""
 
 JOINING = "joining"
 """Has the id of a node that is about to join a cluster. Such a directory never founds one."""
+
+MEMBER = "member"
+"""Identifies a member even if its database is lost (see `repair.files`)."""
 
 A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
@@ -167,7 +170,7 @@ class Directory:
         self.check_notes()
         if file.exists():
             return False
-        for left in (wal, self.mark):
+        for left in (wal, self.mark, self.path / MEMBER):
             if left.exists():
                 finding = f"{file} is missing, but {left.name} is there: the node's data was partly removed"
                 damage = DamagedStorageError(f"{finding}. {damage_advice(self.path)}")

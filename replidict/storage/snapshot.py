@@ -369,7 +369,7 @@ def _skip_numbers(db: sqlite3.Connection) -> int:
 
 def node_files_in(path: Path) -> list[str]:
     """Return the files in a directory that belong to a node, or that a node has left behind."""
-    names = (FILE_NAME, f"{FILE_NAME}-wal", "mark", "joining", "snapshots")
+    names = (FILE_NAME, f"{FILE_NAME}-wal", "mark", "member", "joining", "snapshots")
     return sorted(name for name in names if (path / name).exists())
 
 
