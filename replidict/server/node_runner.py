@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import random
+import sqlite3
 import time
 import uuid
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from pysyncobj.node import Node as NodeName
 from typing_extensions import override
@@ -75,6 +77,7 @@ from replidict.storage.directory import (
     refused_copy,
     without_cluster,
 )
+from replidict.storage.high_water_mark import read_mark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import old_clusters
 from replidict.storage.store import Store
@@ -305,18 +308,7 @@ class NodeRunner(ThreadRunner):
             tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
         except OSError as error:
             raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
-        connection = connect(directory.file, durability)
-        cleanup.callback(connection.close)
-        wal = connection.wal
-        assert wal is not None
-        file = directory.file.absolute()
-        try:
-            open_files = OpenFiles(file)
-        except OSError as error:
-            raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
-        store = Store(
-            connection, file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal, file=file, open_files=open_files
-        )
+        store = _connect_store(directory, durability, log_retain, cleanup)
         members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
         own = store.identity.address
         has_moved = named_among([own], address) != own
@@ -498,6 +490,34 @@ def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitSt
         finding = damage.finding  # the traceback would keep a half-loaded dict in memory
     repairer.repair(finding)
     return load()
+
+
+def _connect_store(
+    directory: Directory, durability: Literal["fsync", "process"], log_retain: int, cleanup: ExitStack
+) -> Store:
+    """Open an existing database. After a crash, its rows are checked before the write-ahead log is copied into it, so
+    that damaged files stay as they were found. Raises `StorageError`."""
+    file = directory.file.absolute()
+    state = None
+
+    def check_rows(db: sqlite3.Connection) -> None:
+        nonlocal state
+        mark = read_mark(directory.path) if durability == "fsync" else None
+        state = Store(db, file.as_uri(), log_retain=0, mark=mark).read_state()
+
+    connection = connect(file, durability, check_rows)
+    cleanup.callback(connection.close)
+    wal = connection.wal
+    assert wal is not None
+    try:
+        open_files = OpenFiles(file)
+    except OSError as error:
+        raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
+    store = Store(
+        connection, file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal, file=file, open_files=open_files
+    )
+    store.preloaded = state
+    return store
 
 
 def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import sqlite3
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
@@ -92,8 +92,16 @@ def path_of(uri: str) -> Path:
     return Path(path.removeprefix("/") if sys.platform == "win32" else path)
 
 
-def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnection:
-    """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
+def connect(
+    file: Path,
+    durability: Literal["fsync", "process"],
+    before_checkpoint: Callable[[sqlite3.Connection], None] = lambda db: None,
+) -> NodeConnection:
+    """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`.
+
+    If the last run has left a write-ahead log, `before_checkpoint` can check more before that is copied to the
+    database. If it raises an error, both files stay as they were.
+    """
     # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
     has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
@@ -102,7 +110,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnecti
         if free - disk_space.ballast_size(file.parent) < reserve:
             # Even reading needs room for SQLite's index. `Store` takes back the rest.
             disk_space.release_ballast(file.parent)
-        if wal_of(file).exists():
+        if has_wal := wal_of(file).exists():
             reader = until_emptied.enter_context(_keeping_wal(file))
             check_format(schema.format_of(reader), file)  # the log may contain a later format than the database
         db = sqlite3.connect(
@@ -132,6 +140,8 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> NodeConnecti
         # one and a half times as much.
         db.execute("PRAGMA secure_delete = OFF")
         check_inside(db, file)
+        if has_wal:
+            before_checkpoint(db)
         # Begin with an empty write-ahead log, so that a power cut can tear at most its last transaction. If the log
         # can't be emptied, create the file `UNSYNCED` to record that.
         forget_size(file)

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from replidict.errors import StorageError
 from replidict.machine.commands import raises_level
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.protocol.peer_messages import Acknowledged, Entry
@@ -96,6 +96,8 @@ class Store:
         """Whether the last compaction would have deleted more entries without `kept_after`."""
         self.on_compact: Callable[[], None] = lambda: None
         """Called whenever the store looks for log entries to delete."""
+        self.preloaded: LoadedState | None = None
+        """The state in the tables, if the owner has already read it. `load_into` takes it from here."""
         self._db = connection
         self._mark = mark
         self._failed: StorageError | None = None
@@ -174,11 +176,17 @@ class Store:
         with self.errors("read"):
             return log.read_entries(self._db, self.format.number, first, last, max_bytes)
 
+    def read_state(self) -> LoadedState:
+        """Read and check the state in the tables. Raises `StorageError`."""
+        with self.errors("read"):
+            self.journal.load()
+            state, self.preloaded = self.preloaded, None
+            return state or load_state(self._db, self.applied, journal=self.journal.overwrites)
+
     def load_into(self, machine: StateMachine) -> None:
         """Load the state from the tables into the state machine. Raises `StorageError`."""
         with self.errors("read"):
-            self.journal.load()
-            machine.load(load_state(self._db, self.applied, journal=self.journal.overwrites))
+            machine.load(self.read_state())
 
     # -- what is to be written --------------------------------------------------------------------------------------
 
