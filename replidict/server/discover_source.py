@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from math import inf
 from traceback import format_exception_only
+
+from typing_extensions import override
 
 from replidict.errors import ReplidictError, printable
 from replidict.operations.arguments import discover_entries
@@ -13,6 +17,7 @@ from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.security import checked_address, is_loopback, split_address
 from replidict.server.relay import Relay
+from replidict.transport import unix
 from replidict.transport.sockets import look_up
 
 PROGRAM_WAIT, CALL_TIMEOUT = 2.0, 60.0
@@ -122,3 +127,18 @@ class RelayedSource(Relay):
         if answer.error:
             raise DiscoverError(answer.error, answer.addresses)
         return answer.addresses
+
+
+class StarterSource(RelayedSource):
+    """Asks the program that is starting the node process, because none can attach until a repair has been admitted."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        """`channel` is the socket on which that program waits for the node to open."""
+        super().__init__()
+        self._channel = channel
+
+    @override
+    def ask(self, request: bytes, wait: float, timeout: float) -> bytes | None:
+        with suppress(OSError), self._channel.dup() as sock:  # raised if the program no longer waits
+            return unix.ask(sock, request, timeout) or None
+        return None

@@ -35,7 +35,7 @@ from replidict.protocol.failures import AttachOnlyError
 from replidict.runtime.threads import clock
 from replidict.server.attached_processes import NodeProcessState
 from replidict.server.codec_relay import RelayedCodec
-from replidict.server.discover_source import RelayedSource, Source
+from replidict.server.discover_source import RelayedSource, Source, StarterSource
 from replidict.server.node_runner import NodeRunner
 from replidict.server.opening import opener
 from replidict.storage.directory import Directory, member_of
@@ -52,7 +52,13 @@ ANSWER_MARK = b"\0"
 """Separates the interpreter's own output, such as a traceback, from the answer that the new process sends."""
 
 
-def open_shared(directory: Directory, process: NodeProcessState, codec: Codec, source: Source | None) -> NodeRunner:
+def open_shared(
+    directory: Directory,
+    process: NodeProcessState,
+    codec: Codec,
+    source: Source | None,
+    repair_source: Source | None = None,
+) -> NodeRunner:
     """Open the node, and let programs attach. If that fails, the directory is released."""
     settings = process.settings
     try:
@@ -62,7 +68,7 @@ def open_shared(directory: Directory, process: NodeProcessState, codec: Codec, s
     except BaseException:
         directory.close()
         raise
-    runner = open_it(directory, shared=True)
+    runner = open_it(directory, repair_source=repair_source, shared=True)
     try:
         runner.share(process)
     except BaseException:
@@ -87,6 +93,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
     source = RelayedSource() if settings.discover == [] else None
+    repair_source = None if source is None else StarterSource(channel)
     process = NodeProcessState(settings, RelayedCodec() if settings.own_codec else None, source)
     life = _Lifetime(process)
     logger = logging.getLogger("replidict")
@@ -94,7 +101,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     logger.setLevel(logging.DEBUG)
     runner = None
     try:
-        runner = open_shared(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source)
+        runner = open_shared(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source, repair_source)
         answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
         answer = msg.Reply.failed(0, error)

@@ -128,6 +128,7 @@ class NodeRunner(ThreadRunner):
         codec: Codec,
         *,
         source: Source | None = None,
+        repair_source: Source | None = None,
         shared: bool = False,
     ) -> None:
         """Open the node in a locked directory, listen for other nodes, and start the threads.
@@ -143,6 +144,7 @@ class NodeRunner(ThreadRunner):
             join: Adds the node to a running cluster. None if the node should not join one.
             codec: Encodes the values.
             source: The program's `discover=`, if that is a function.
+            repair_source: Takes the place of a `source` that works only once the node is open.
             shared: Whether other processes will attach.
 
         Raises:
@@ -162,7 +164,7 @@ class NodeRunner(ThreadRunner):
             if (listed := settings.discover) is not None and (listed or source is None):
                 source = listed.copy
             load = partial(self._load_node, settings, security, join, codec, shared)
-            cleanup.push(_load_or_repair(load, Repairer(directory, settings, security, source)))
+            cleanup.push(_load_or_repair(load, Repairer(directory, settings, security, repair_source or source)))
             self.file_check = FileCheck(
                 self.node, self.backups, self.history, self.path, options.scrub_bytes_per_second
             )

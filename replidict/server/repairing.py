@@ -31,6 +31,7 @@ from replidict.transport.timeouts import Timeouts
 
 POLL = 0.01  # how often a wait checks whether it is over, in seconds
 RETRY_PAUSE = 0.1  # how long to wait between two questions, in seconds
+LOOKUP_PAUSE = 1.0  # how long to wait between two lookups of `discover=`, which may call a cloud's API, in seconds
 
 
 class Repairer:
@@ -121,6 +122,7 @@ class _LeaderSearch:
         self._security = security
         self._wait = wait
         self._lookup: Call[Listed] | None = None
+        self._lookup_at = -inf
         self._calls: dict[str, Call[RepairVerdict]] = {}
         self._leader: str | None = None
         self._reasons: dict[str, str] = {}
@@ -131,7 +133,8 @@ class _LeaderSearch:
             if address not in self._calls:
                 self._reasons.setdefault(address, "it has not answered")
                 self._calls[address] = CallInThread(partial(self._ask_one, address, question), f"{OWN_THREADS}repair")
-        self._wait(lambda: not self._calls or any(call.done() for call in self._calls.values()))
+        look_again_at = inf if self._leader else clock() + RETRY_PAUSE  # `discover=` may have found more by then
+        self._wait(lambda: clock() >= look_again_at or any(call.done() for call in self._calls.values()))
         found = self._leader = None
         for address in [address for address, call in self._calls.items() if call.done()]:
             verdict = self._calls.pop(address).result()
@@ -144,9 +147,14 @@ class _LeaderSearch:
         return found
 
     def _candidates(self, own: str) -> list[str]:
-        if self._source is not None and (self._lookup is None or self._lookup.done()):
-            if self._lookup is not None:
-                self._addresses.update(self._lookup.result()[0])
+        if self._lookup is not None and self._lookup.done():
+            addresses, problem = self._lookup.result()
+            self._addresses.update(addresses)
+            if problem:
+                self._reasons["discover="] = problem
+            self._lookup = None
+            self._lookup_at = clock() + LOOKUP_PAUSE
+        if self._source is not None and self._lookup is None and clock() >= self._lookup_at:
             self._lookup = CallInThread(partial(resolve, self._source, own), f"{OWN_THREADS}discover")
         return sorted(self._addresses - {own})
 

@@ -347,7 +347,7 @@ class AttachedRunner(RemoteRunner):
         try:
             directory = Directory(self.path, lock)
             if (command := node_command()) is not None:
-                self._starting = NodeStart(command, directory, self._settings)
+                self._starting = NodeStart(command, directory, self._settings, self._source)
             else:
                 started = NodeInProgram(directory, self._settings, self._codec, self._source)
                 failed, self._in_program = self._in_program, started

@@ -7,6 +7,7 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from queue import Empty
 from typing import TYPE_CHECKING
@@ -16,10 +17,11 @@ from replidict.machine.codec import Codec
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.failures import unpack
 from replidict.runtime.fork_hooks import open_closed_in_child
-from replidict.runtime.threads import clock
+from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.server.attached_processes import NodeProcessState
 from replidict.server.discover_source import Source
 from replidict.server.node_process import ANSWER_MARK, open_shared
+from replidict.sharing.offers import discover_answers
 from replidict.storage.directory import Directory
 from replidict.transport.framing import frame
 
@@ -57,10 +59,14 @@ class NodeStart:
 
     _first: int  # the id of the process that forks the node process, and then exits
 
-    def __init__(self, command: list[str], directory: Directory, settings: msg.NodeSettings) -> None:
-        """Start the process, and pass it the directory's lock. `command` is the result of `node_command`. Raises
-        `OSError` if the process can't be started."""
+    def __init__(
+        self, command: list[str], directory: Directory, settings: msg.NodeSettings, source: Source | None
+    ) -> None:
+        """Start the process, and pass it the directory's lock. `command` is the result of `node_command`. `source` is
+        the program's `discover=`, if that is a function. Raises `OSError` if the process can't be started."""
         self._path, self._output = directory.path, b""
+        self._discover = discover_answers(source or list)
+        self._lookup: CallInThread[bytes] | None = None
         self._channel = open_closed_in_child(_Channel)
         try:
             if sys.platform == "win32":
@@ -100,6 +106,7 @@ class NodeStart:
         """
         self._channel.ours.settimeout(seconds)
         while True:
+            self._answer_discover()
             try:
                 if not (data := self._channel.ours.recv(65536)):
                     break
@@ -119,6 +126,17 @@ class NodeStart:
             why = printed.decode(errors="replace").strip()
             raise ReplidictError(f"{self._path}: the process that was to run the node has failed: {why}")
         return True
+
+    def _answer_discover(self) -> None:
+        """Run `discover=` for a node that is repairing itself (see `StarterSource`), without waiting for the result."""
+        request = msg.encode(msg.OfferDiscover())
+        if frame(request) in self._output:
+            self._output = self._output.replace(frame(request), b"")
+            self._lookup = CallInThread(partial(self._discover, request), f"{OWN_THREADS}discover")
+        if self._lookup is not None and self._lookup.done():
+            lookup, self._lookup = self._lookup, None
+            with suppress(OSError):  # raised if the process has exited, which `is_over` reports
+                self._channel.ours.sendall(frame(lookup.result()))
 
     def close(self) -> None:
         """Close the socket. The node process keeps running if it has opened the node."""
