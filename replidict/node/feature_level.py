@@ -273,8 +273,17 @@ class FeatureLevel:
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
             # A node id is random, and a wiped node gets a new one. So it can serve as the identity of the cluster.
-            identity = engine.store.identity.node_id if engine.machine.level < CONNECT_LEVEL <= level else ""
+            identity = engine.store.identity.node_id if level >= CONNECT_LEVEL and not self._has_identity() else ""
             engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
+
+    def _has_identity(self) -> bool:
+        """Whether the cluster has an identity, or gets one from an entry that is already in the log."""
+        engine = self._engine
+        if engine.machine.level >= CONNECT_LEVEL:
+            return True
+        entries = engine.log.entries_from(engine.state.last_applied + 1, 1 << 62)
+        commands = (cmd.decode_at(entry.index, entry.command) for entry in entries if cmd.raises_level(entry.command))
+        return any(isinstance(command, cmd.RaiseLevel) and command.identity for command in commands)
 
     def _may_cut_off_programs(self) -> bool:
         """Whether a member may still serve programs that can't read the level of `OLDEST` (rule 9)."""

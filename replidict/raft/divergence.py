@@ -42,6 +42,10 @@ def check_conflict(state: RaftState, index: int) -> None:
 def check_snapshot(state: RaftState, machine: StateMachine, snapshot: LoadedState) -> None:
     """Stop the node if a later snapshot doesn't continue the log that this node has applied. That can't be told if the
     snapshot is more than `term_ids.KEPT` terms ahead."""
+    # A cluster's first term has no id, so the term ids can't tell two young clusters apart.
+    origin = machine.system_rows.encoded.get("identity")
+    if machine.revision and origin not in (None, snapshot.other_rows.get("identity")):
+        stop_diverged(state, "the leader's snapshot is from a cluster that was founded anew at the same addresses")
     index = state.last_applied
     theirs = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW)).at(index)
     if index and theirs not in (None, machine.term_ids.at(index)):

@@ -8,11 +8,15 @@ from itertools import count
 import pytest
 
 from replidict import Options
+from replidict.machine import commands as cmd
+from replidict.raft.elections import Elections
 from replidict.repair.files import NODE_FILES
+from replidict.version import LEVEL, OLDEST
 from tests.simulator.damaged_machine import start
 from tests.simulator.repair_scenarios import repaired
 from tests.simulator.repairs import simulate
 from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, until
 
 pytestmark = pytest.mark.simulated
 
@@ -31,3 +35,20 @@ def test_a_repair_continues_after_a_crash_at_every_step():
             if not repaired(cluster, other, crash_at=step).crashes:
                 break
     assert step > len(NODE_FILES)
+
+
+def test_the_origin_of_a_cluster_never_changes(monkeypatch):
+    """A new leader raises the level before it has applied its predecessor's entry. With a second origin, a member that
+    had applied only the first would take a snapshot for that of another cluster."""
+    lead = Elections._lead
+
+    def inherit_an_entry(self):
+        lead(self)
+        self._log.append(cmd.encode(cmd.RaiseLevel(OLDEST.level, "first")))
+
+    monkeypatch.setattr(Elections, "_lead", inherit_an_entry)
+    with new_cluster(0, 1, Options()) as cluster:
+        cluster.start()
+        node = a_leader(cluster).node
+        until(cluster, lambda: node.machine.level == LEVEL, "the level has risen")
+        assert node.origin == "first"
