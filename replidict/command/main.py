@@ -142,8 +142,8 @@ def serve(
         entering = {"discover": ",".join(discover), "voter": not no_vote}
     elif (directory / FILE_NAME).exists():
         if for_new_node:
-            logger.info("%s: %s has a node already: --bootstrap, --peer and --join are for new ones", name, directory)
-        # An existing node uses these addresses only to check that they belong to its own cluster.
+            logger.info("%s: %s has a node already, which needs --peer or --join only for a repair", name, directory)
+        # An existing node checks that these addresses belong to its own cluster, and needs them for a repair.
         entering = {"peers": peers}
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):

@@ -106,7 +106,8 @@ class Repairer:
 def _unfinished(repair: Repair, refusal: RepairRefusedError) -> StorageError:
     return StorageError(
         f"{repair.directory}: this damaged node has begun to repair itself, and can't go on, because {refusal}. The "
-        f"next start continues the repair. The damaged files are kept in {repair.directory / repair.record.folder}"
+        f"next start continues the repair. The damaged files are kept in {repair.directory / repair.record.folder}. If "
+        "the cluster was recovered or restored meanwhile, have this node join it with a new directory"
     )
 
 
