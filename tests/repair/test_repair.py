@@ -6,10 +6,13 @@ import logging
 import os
 import shutil
 import signal
+import sqlite3
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from unittest import mock
 
 import pytest
@@ -20,6 +23,8 @@ from replidict.repair import steps
 from replidict.repair.files import DAMAGED, MEMBER, REPAIR
 from replidict.storage import disk_space
 from replidict.storage.directory import DIVERGED, FILE_NAME, SUPERSEDED
+from replidict.storage.high_water_mark import read_mark
+from replidict.storage.journal import LARGE_KEYS
 from replidict.transport import unix
 from tests.support import serving
 from tests.support.clusters import free_addresses, wait_until
@@ -44,7 +49,7 @@ class Trio(ExitStack):
         self.first, self.second, last = map(self.open, range(3))
         last["key"] = VALUE
         wait_for_voters(last)
-        if "options" not in self.arguments:
+        if self.arguments.get("options", Options()).max_feature_level is None:
             wait_until((self.path / MEMBER).exists, "the member can repair itself")
         last.close()
         self.first.barrier()
@@ -61,7 +66,15 @@ class Trio(ExitStack):
         return self.enter_context(ReplicatedDict(self.root / f"n{number}", **arguments))
 
     def files(self):
-        return {path: path.read_bytes() for path in self.path.rglob("*") if path.is_file()}
+        """SQLite's index of the write-ahead log is left out, because every reader rebuilds it."""
+        paths = set(self.path.rglob("*")) - {self.path / f"{FILE_NAME}-shm"}
+        return {path: hash(path.read_bytes()) for path in paths if path.is_file()}
+
+    def kill(self, then):
+        """Run the last member in a process that executes `then`, and dies without closing the dict `d`."""
+        opening = f"ReplicatedDict({str(self.path)!r}, address={self.addresses[2]!r}, timeout=60)"
+        program = f"import os\nfrom replidict import ReplicatedDict\nd = {opening}\n{then}\nos._exit(0)"
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
     def refuses(self, why, error=StorageError, **changes):
         before = self.files()
@@ -134,6 +147,19 @@ def test_serve_repairs_a_lost_log(tmp_path):
         assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")
 
 
+def test_a_damaged_journal_is_repaired(trio):
+    """Only a node that was killed has one."""
+    trio.first.update(dict.fromkeys(range(LARGE_KEYS), "old"))
+    trio.kill(
+        "d.barrier(); node = d._core.copy; node.call_and_wait(node.store.flush)\n"
+        f"d.update(dict.fromkeys(range(0, {LARGE_KEYS}, 37), 'new')); node.call_and_wait(node.store.write_changes)"
+    )
+    with closing(sqlite3.connect(trio.path / FILE_NAME)) as db, db:
+        assert db.execute("UPDATE journal SET crc = crc + 1").rowcount
+    assert trio.open()[37] == "new"
+    assert "journal record" in (trio.path / REPAIR).read_text()
+
+
 def test_an_attached_program_outlives_the_repair(trio):
     """Its node process dies, and the next one finds damage."""
     d = trio.open(share=True)
@@ -155,6 +181,36 @@ def test_a_member_is_repaired_at_a_new_address(tmp_path):
         d = trio.open(address=free_addresses(1)[0])
         assert d["key"] == VALUE
         wait_for_voters(d)
+
+
+def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
+    """Only the program's `discover=` function knows where they are."""
+    with Trio(tmp_path, "discover") as trio:
+        trio.first.close()
+        trio.second.close()
+        trio.addresses = free_addresses(3)
+        assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
+        damage_database(trio.path)
+        trio.refuses("ZeroDivisionError", share=True, discover=lambda: 1 / 0, timeout=2)
+        assert trio.open(share=True, discover=lambda: trio.addresses)["key"] == VALUE
+
+
+def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
+    """With `durability="process"`, only the file `member` shows that the directory is not a new one."""
+    with Trio(tmp_path, options=Options(durability="process")) as trio:
+        (trio.path / FILE_NAME).unlink()
+        trio.refuses("is missing.*without peers=", peers=[])
+        assert trio.open()["key"] == VALUE
+
+
+def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
+    """With `discover=`, such a node opens, and joins in the background."""
+    with Trio(tmp_path, "discover") as trio:
+        damage_database(trio.path)
+        with mock.patch.object(steps, "NODE_FILES", (*steps.NODE_FILES, None)), pytest.raises(TypeError):
+            trio.open()
+        (trio.path / REPAIR).write_text("damaged")
+        assert trio.open().get("key") == VALUE
 
 
 def test_reads_wait_until_the_dict_is_back(trio):
@@ -202,6 +258,16 @@ def test_what_a_node_refuses_by_itself(trio):
     trio.refuses("identity is missing or damaged.*replace a member by hand")
 
 
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
+    """The write-ahead log of a killed node is not copied into the damaged database."""
+    if killed:
+        trio.kill("d['later'] = 1")
+    file = trio.path / FILE_NAME
+    file.write_bytes(file.read_bytes().replace(b"easy", b"Easy"))
+    trio.refuses("checksum.*repair=False", options=Options(repair=False))
+
+
 def test_what_is_not_damage_is_not_repaired(trio):
     """A newer release's file is refused as before. So is a diverged or superseded directory, even if it is damaged."""
     with (trio.path / FILE_NAME).open("r+b") as file:
@@ -232,6 +298,14 @@ def test_a_repair_needs_a_healthy_majority(trio):
         assert isinstance(second.exception(), StorageError)
 
 
+def test_one_of_two_voters_is_not_repaired(trio):
+    """The other one is no majority."""
+    with trio.open():
+        trio.first.remove_peer(trio.addresses[1])
+    damage_database(trio.path)
+    trio.refuses("no leader has agreed.*replidict recover", timeout=1)
+
+
 def test_a_removed_member_is_not_repaired(trio):
     """Damage is no way back into the cluster."""
     trio.first.remove_peer(trio.addresses[2])
@@ -247,6 +321,42 @@ def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
     assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
     damage_database(trio.path)
     trio.refuses("founded anew.*only copy", timeout=3)
+
+
+def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
+    """It lacks an acknowledged write, although its log has grown longer than that of the damaged member."""
+    trio.first.close()
+    trio.second.close()
+    shutil.copytree(trio.root / "n0", trio.root / "older")
+    with trio.open(0), trio.open() as d:
+        d["only here"] = 1
+        applied = d.status().applied_index
+        wait_until(lambda: read_mark(trio.path).applied >= applied, "the mark includes the write")
+    shutil.rmtree(trio.root / "n0")
+    (trio.root / "older").rename(trio.root / "n0")
+    first, _ = trio.open(0), trio.open(1)
+    while first.status().applied_index <= read_mark(trio.path).applied:
+        first["other"] = 1
+    damage_database(trio.path)
+    trio.refuses("lacks writes.*only copy", timeout=3)
+
+
+def test_a_cluster_that_was_founded_anew_overwrites_no_intact_member(tmp_path):
+    """A wiped founder and a late one make a second cluster. The first terms of both clusters have no id."""
+    with closing(Trio(tmp_path)) as trio:
+        with trio.open(0), trio.open() as d:
+            d["only here"] = 1
+        shutil.rmtree(tmp_path / "n0")
+        first, late = trio.open(0), trio.open(1)
+        for number in range(30):
+            late[number] = 0
+        first.transfer_leadership(trio.addresses[1])
+        node = late._core.copy
+        node.call_and_wait(node.store.flush)
+        node.call_and_wait(lambda: node.store.tidy(0))
+        d = trio.open()
+        wait_until(lambda: d.status().role == "stopped" or d.status().keys > 1, "it has heard from the new leader")
+        assert "only copy" in (trio.path / DIVERGED).read_text()
 
 
 def test_one_repair_a_day(trio, monkeypatch):
