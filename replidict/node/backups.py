@@ -328,6 +328,17 @@ class Automatic(HelperThread):
         """The index of each of this node's snapshots."""
         return [file.index for file in self._own if file.index != UNREADABLE]
 
+    def stand_in_bytes(self) -> dict[int, float]:
+        """For the index of each large regular snapshot, oldest first, return how many bytes of history may stand in for
+        the next one (rule 5)."""
+        allowed = {}
+        for file in self._own:
+            if EXTRA not in file.name and file.index != UNREADABLE:
+                with suppress(OSError):  # it has just been deleted
+                    if (size := (self._home / file.name).stat().st_size) >= LARGE_BYTES:
+                        allowed[file.index] = size * HISTORY_SHARE
+        return allowed
+
     @override
     def start(self) -> None:
         """Start the thread, unless the node is configured to keep no snapshots."""
@@ -397,12 +408,11 @@ class Automatic(HelperThread):
 
     def _take_or_put_off(self) -> None:
         """Take the regular snapshot that is due, unless rule 5 applies."""
-        if regular := [file for file in self._own if EXTRA not in file.name]:
-            last = regular[-1]
+        regular = [file for file in self._own if EXTRA not in file.name]
+        if regular and (most_bytes := self.stand_in_bytes().get(regular[-1].index)):
             with suppress(OSError):  # a snapshot that can't be examined is replaced
-                found = (self._home / last.name).stat()
-                may_wait = found.st_size >= LARGE_BYTES and 0 <= time.time() - found.st_mtime < LONGEST
-                if may_wait and self.save_history_instead(last.index, found.st_size * HISTORY_SHARE):
+                age = time.time() - (self._home / regular[-1].name).stat().st_mtime
+                if 0 <= age < LONGEST and self.save_history_instead(regular[-1].index, most_bytes):
                     self._not_before = clock() + EVERY
                     return
         self._take()

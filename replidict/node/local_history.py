@@ -13,13 +13,15 @@ Rules:
    older half. Segments that no snapshot leads to are deleted.
 5. The history gives way: it leaves `MARGIN` bytes of the disk free, and its files are deleted before the node refuses
    a value. Failing to write it never stops the node.
+6. The first segments after a large snapshot are *stand-ins* for the snapshots that were put off (see `backups`). After
+   a large mistake, only they may have the last hours before it. So they don't count towards `LIMIT`, and give way last.
 """
 
 from __future__ import annotations
 
 import shutil
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -67,7 +69,7 @@ class LocalHistory:
         self._is_on = options.snapshot_retain > 0
         self._due_entries = min(options.log_retain // 2 + 1, SEGMENT_ENTRIES)
         self._folder = Folder(directory / HISTORY / node_ids(self._store.identity, self._store.recovered)[-1])
-        self._segments: deque[tuple[SegmentFile, int]] = deque()  # each with its size; any thread may drop the oldest
+        self._segments: deque[tuple[SegmentFile, int]] = deque()  # each with its size; any thread may drop some
         self._writer = Workers(f"{OWN_THREADS}history", 1)
         self._mark: CommitMark | None = None
         self._written = 0  # the index up to which the history no longer needs the Raft log
@@ -188,10 +190,14 @@ class LocalHistory:
     def _give_way(self, lacking: int) -> bool:
         """Delete files because the node has `lacking` bytes too few, or is about to if that is negative. Returns
         whether anything was deleted."""
-        freed = self._drop(lacking + MARGIN // 2)
+        if lacking + MARGIN // 2 <= 0:
+            return False
+        freed = self._drop(self._ordinary_segments(), lacking + MARGIN // 2)
+        had_extras = freed < lacking and self._automatic.drop_extras()
+        freed += self._drop(self._segments.copy(), lacking - freed)
         if freed:
             self._complain("the disk is nearly full")
-        return (freed < lacking and self._automatic.drop_extras()) or freed > 0
+        return had_extras or freed > 0
 
     def _write_now(self, last: int) -> None:
         """Write the entries up to `last` in the calling thread. The node's thread must not be running."""
@@ -226,12 +232,13 @@ class LocalHistory:
         """Write a segment or, if that fails, leave a gap."""
         try:
             name, content = encode_segment(entries)
-            if self._drop(sum(size for _, size in self._segments.copy()) + _on_disk(len(content)) - LIMIT):
+            ordinary = self._ordinary_segments()
+            if self._drop(ordinary, sum(size for _, size in ordinary) + _on_disk(len(content)) - LIMIT):
                 self._drop_before_snapshots()
             lacking = MARGIN + len(content) - shutil.disk_usage(self._directory).free
             if lacking > 0:
                 self._complain("the disk is nearly full")
-            if self._drop(lacking) >= lacking:
+            if self._drop(ordinary, lacking) >= lacking:
                 self._folder.write(name, content)
                 self._segments.append((listing([name]).segments[0], _on_disk(len(content))))
                 self._has_failed = self._has_failed and lacking > -MARGIN
@@ -283,21 +290,39 @@ class LocalHistory:
             self._node.call(self._write_if_due)
         return True
 
-    def _drop(self, wanted: int) -> int:
-        """Delete the oldest segments until `wanted` bytes are freed. Returns how many bytes were freed."""
+    def _ordinary_segments(self) -> list[tuple[SegmentFile, int]]:
+        """Return the segments that are not stand-ins (rule 6), oldest first."""
+        allowances = deque(self._automatic.stand_in_bytes().items())
+        ordinary, left, reached = [], 0.0, 0
+        for file, size in self._segments.copy():
+            while allowances and allowances[0][0] < file.last:
+                reached, left = allowances.popleft()
+            if left > 0 and file.first <= reached + 1:
+                reached, left = file.last, left - size
+            else:
+                ordinary.append((file, size))
+        return ordinary
+
+    def _drop(self, segments: Iterable[tuple[SegmentFile, int]], wanted: float = inf) -> int:
+        """Delete these segments in order, until `wanted` bytes are freed. Returns how many bytes were freed."""
         freed = 0
-        with suppress(IndexError):
-            while freed < wanted:
-                file, size = self._segments.popleft()
+        for file, size in segments:
+            if freed >= wanted:
+                break
+            with suppress(ValueError):  # it has been deleted in the meantime
+                self._segments.remove((file, size))
                 remove(self._folder.path / file.name)
                 freed += size
         return freed
 
     def _drop_before_snapshots(self) -> None:
-        """Delete the segments before the first snapshot that they continue, and the histories of earlier nodes."""
-        if segments := self._segments.copy():
-            start = min((index for index in self._automatic.indexes if index >= segments[0][0].first - 1), default=0)
-            self._drop(sum(size for file, size in segments if file.last <= start))
+        """Delete the segments before the newest snapshot that none leads to, and the histories of earlier nodes."""
+        indexes, reached = self._automatic.indexes, -inf
+        for file, size in self._segments.copy():
+            if file.first <= reached + 1 or any(file.first - 1 <= index < file.last for index in indexes):
+                reached = file.last
+            elif file.last <= max(indexes, default=0):
+                self._drop([(file, size)])
         with suppress(OSError):
             for other in self._folder.path.parent.iterdir():
                 if other != self._folder.path:

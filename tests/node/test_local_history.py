@@ -268,3 +268,33 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
                 history._give_way(1)
         automatic._take_or_put_off()
         assert sum("extra" not in file.name for file in automatic.files) == 2
+
+
+@pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight"])
+def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkeypatch, then):
+    """Otherwise, the last state from before the mistake would be up to six hours old."""
+    monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
+    monkeypatch.setattr(local_history, "LIMIT", 400_000)
+    options = replace(QUICK, snapshot_retain=2)
+    with ReplicatedDict(tmp_path, options=options) as d:
+        d.update(n=1, large=bytes(600_000))
+        wait_until(lambda: d.increment("n") and size_of(tmp_path) > 0, "a segment is written")
+    with ReplicatedDict(tmp_path, options=options) as d:
+        automatic = runner_of(d)._automatic
+        automatic.stop()
+        automatic._take()
+        count_to(d, good := d["n"] + 5)
+        automatic._take_or_put_off()
+        assert automatic.files[-1].revision < good
+    with ReplicatedDict(tmp_path, options=options) as d:
+        automatic, history = runner_of(d)._automatic, runner_of(d).history
+        automatic.stop()
+        for _ in range(12 if "limit" in then else 3):
+            count_to(d, d["n"] + 10, os.urandom(10_000))
+            wait_until(lambda: d.status().log_entries < 20, "the segments are written")
+        if "tight" in then:
+            history._give_way(0)
+        automatic._take()
+        assert has(tmp_path, good) and not has(tmp_path, good + 15)
+        automatic._take()
+        assert all(file.last > good for file, _ in history._segments.copy())
