@@ -4,24 +4,54 @@
 
 It extrapolates from 3,000 writes of 100 bytes, one after another. The lower figure is what the node passes to the
 kernel. The higher one counts the whole pages of the kernel's cache that this makes dirty.
+
+For a dict of 100 MB, it makes all the writes of a day on one node, and counts its snapshots and its closing, too.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import tempfile
 from pathlib import Path
 
 from benchmarks.processes import ROOT
 from benchmarks.systems import cluster
 from replidict import ReplicatedDict
+from replidict.api.internals import core_of
+from replidict.node.backups import EVERY
+from replidict.server.node_runner import NodeRunner
 
 WRITES = 3000
+DAY = 86400
 
 
 def written(pid: int) -> list[int]:
     counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return [int(counters[name]) for name in ("wchar", "write_bytes")]
+
+
+def whole_day(count: int, size: int) -> None:
+    """Instead of waiting for half an hour, this makes the snapshots that much older."""
+    with tempfile.TemporaryDirectory() as directory:
+        with ReplicatedDict[str, bytes](directory, timeout=60) as d:
+            runner = core_of(d).runner
+            assert isinstance(runner, NodeRunner)
+            automatic = runner._automatic
+            automatic.stop()
+            for start in range(0, count, 1000):
+                d.update({f"key-{number}": os.urandom(size) for number in range(start, start + 1000)})
+            automatic._take_or_put_off()
+            before, snapshots = written(os.getpid()), {automatic.files[-1].name}
+            for second in range(1, DAY + 1):
+                d[f"key-{random.randrange(count)}"] = os.urandom(size)
+                if second % EVERY == 0:
+                    for file in Path(directory).glob("snapshots/*"):
+                        os.utime(file, (earlier := file.stat().st_mtime - EVERY, earlier))
+                    automatic._take_or_put_off()
+                    snapshots.add(automatic.files[-1].name)
+        low, high = ((last - first) / 1e9 for first, last in zip(before, written(os.getpid()), strict=True))
+    print(f"{count:,} values of {size:,} bytes: {low:.1f} to {high:.1f} GB a day, {len(snapshots) - 1} snapshots")
 
 
 def main() -> None:
@@ -35,10 +65,10 @@ def main() -> None:
             before = written(pid := nodes.leader().node_pid)
             for _ in range(WRITES):
                 d[random.choice(keys)] = os.urandom(100)
-            low, high = (
-                (last - first) * 86400 / WRITES / 1e9 for first, last in zip(before, written(pid), strict=True)
-            )
+            low, high = ((last - first) * DAY / WRITES / 1e9 for first, last in zip(before, written(pid), strict=True))
             print(f"writes to {count:,} keys: {low:.1f} to {high:.1f} GB a day", flush=True)
+    whole_day(800_000, 100)
+    whole_day(100_000, 1000)
 
 
 if __name__ == "__main__":
