@@ -121,6 +121,7 @@ class LimitKeeper:
         self._history.most_bytes = min(history, SMALL_HISTORY) if guard.is_short else history
         engine.log.most_memory = min(self._log_bytes, SMALL_LOG) if guard.is_short else self._log_bytes
         engine.state.store.table.most_bytes = SMALL_LOG if guard.is_short else self._table_bytes
+        engine.state.store.journal.is_memory_short = guard.is_short
         self._proposals.largest_write = guard.largest_write
         self._proposals.out_of_memory = guard.refusal
 

@@ -209,6 +209,8 @@ class RowJournal:
         """How many keys the state table has. The owner keeps this up to date."""
         self.disk_is_tight: Callable[[], bool] = lambda: False
         """Returns whether the disk is nearly full (rule 5)."""
+        self.is_memory_short = False
+        """Set by the owner while the node is nearly out of memory. The journal is then merged, and stays empty."""
         self._forget()
 
     def _forget(self) -> None:
@@ -247,6 +249,7 @@ class RowJournal:
             and self.rows < times_due * min(self.keys * DUE_SHARE, DUE_ROWS)
             and self._bytes < times_due * DUE_BYTES
             and not self.disk_is_tight()
+            and not self.is_memory_short
         )
 
     @property
@@ -257,7 +260,9 @@ class RowJournal:
     @property
     def merge_due(self) -> bool:
         """Whether a merge should begin or continue. A node that has just started leaves that until it is written to."""
-        return self.rows > 0 and self._has_seen_step and (self._merge is not None or not self._is_below(1))
+        if not self.rows:
+            return False
+        return self.is_memory_short or (self._has_seen_step and (self._merge is not None or not self._is_below(1)))
 
     def take(self, rows: dict[int, KeyChange], system_rows: dict[str, bytes], large: Container[int]) -> None:
         """Move some of a step's changes from `rows` and `system_rows` to a new record. The caller must write the rest.

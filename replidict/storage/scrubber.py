@@ -376,7 +376,7 @@ class Shrinker:
         self._shrink()
         if self._store.journal.merge_due and (now := self._clock()) >= self._merge_at:
             had_room = self._store.merge_journal(journal.MERGE_ROWS)
-            self._merge_at = now + (self._clock() - now) / MERGE_SHARE if had_room else self._check_at
+            self._merge_at = now + ((self._clock() - now) / MERGE_SHARE if had_room else SHRINK_EVERY)
 
     def _shrink(self) -> None:
         """If a step is due, count the free pages, or remove some rows or pages."""

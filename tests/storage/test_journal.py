@@ -11,6 +11,7 @@ import pytest
 from replidict import Archive, DiskFull, ReplicatedDict, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
+from replidict.node.memory_guard import MemoryGuard
 from replidict.storage import journal, large_values, scrubber, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
@@ -235,3 +236,24 @@ def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
             d["new"] = bytes(500_000)
             wait_until(lambda: not node_of(d).store.journal.rows, "the journal is merged")
             assert d["k/5"] == bytes(500)
+
+
+def test_a_node_that_is_short_of_memory_merges_its_journal(tmp_path, monkeypatch):
+    """The journal's content is in memory, too, and the size of the dict doesn't count it."""
+    with ReplicatedDict(tmp_path) as d:
+        used = use_the_journal(d)
+        monkeypatch.setattr(MemoryGuard, "is_short", property(lambda _: True, lambda *_: None), raising=False)
+        wait_until(lambda: not used.overwrites, "the journal is merged")
+        assert not used.takes_rows
+
+
+def test_a_merge_that_has_no_room_lets_the_thread_sleep(tmp_path, monkeypatch):
+    """That also holds during the long pause after a slow step of shrinking the file."""
+    with filled(tmp_path) as one:
+        overwrite(one, range(0, LARGE_KEYS, 3))
+        monkeypatch.setattr(one.store, "merge_journal", lambda most_rows: False)
+        now = 0.0
+        shrinker = scrubber.Shrinker(one.store, lambda: now)
+        now, shrinker._due = 5.0, 10.0
+        shrinker.step()
+        assert one.store.journal.merge_due and shrinker.next_deadline() > now
