@@ -407,8 +407,10 @@ class Store:
         """Do one step of merging the journal, which must not be empty. Returns False if the disk has no room for that.
         Raises `StorageError`."""
         row_bytes = ROW_PAGES * self._page_bytes
-        most_rows = int(min(most_rows, max(self.measure() / row_bytes, state_table.PIECE_ROWS)))
-        if not self.has_room(most_rows * row_bytes):
+        rows_that_fit, least_rows = self.measure() / row_bytes, state_table.PIECE_ROWS
+        most_rows = int(min(most_rows, max(rows_that_fit, least_rows)))
+        # Ask for room only if even a small step doesn't fit, because `has_room` may delete the history.
+        if rows_that_fit < least_rows and not self.has_room(most_rows * row_bytes):
             return False
         with self._write(), self._transaction():
             self.table.pages_changed += self.journal.merge_step(most_rows)

@@ -11,8 +11,9 @@ import pytest
 from replidict import Archive, DiskFull, ReplicatedDict, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
+from replidict.node.local_history import MARGIN
 from replidict.node.memory_guard import MemoryGuard
-from replidict.storage import journal, large_values, scrubber, snapshot, state_table
+from replidict.storage import disk_space, journal, large_values, scrubber, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
 from replidict.storage.offline import find_damage
@@ -236,6 +237,18 @@ def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
             d["new"] = bytes(500_000)
             wait_until(lambda: not node_of(d).store.journal.rows, "the journal is merged")
             assert d["k/5"] == bytes(500)
+
+
+def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
+    """It takes smaller steps instead. Otherwise, closing a node would cost its history."""
+    with filled(tmp_path) as one:
+        overwrite(one, range(0, LARGE_KEYS, 40))
+        monkeypatch.setattr(disk_space, "room", lambda *_: (MARGIN, disk_space.RESERVE))
+        lacking = []
+        one.store.space = disk_space.DiskSpace(one.connection, one.file)
+        one.store.space.give_way = lacking.append
+        one.store.flush()
+        assert not one.store.journal.rows and max(lacking) < -MARGIN
 
 
 def test_a_node_that_is_short_of_memory_merges_its_journal(tmp_path, monkeypatch):
