@@ -261,7 +261,7 @@ def copies_everything(d: ReplicatedDict[Any, Any]) -> bool:
 
 
 def round_trips(d: ReplicatedDict[Any, Any]) -> dict[str, float]:
-    """Return the round trip to each member in seconds, if this process runs the leader. Never blocks."""
+    """Return the round trip to each member in seconds, if this process runs or shares the leader. Never blocks."""
     return d._core.copy.round_trips()
 
 

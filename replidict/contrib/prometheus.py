@@ -88,7 +88,7 @@ class Collector(registry.Collector):
     The 200 queues with the most jobs have their own label. Any others are added up as `queue="(other)"`. Only the
     200 fullest quotas have their own label, but `replidict_evicted_keys` covers all quotas.
 
-    Only the process that runs the leader exports `replidict_peer_round_trip_seconds`.
+    Only the processes that run or share the leader export `replidict_peer_round_trip_seconds`.
 
     With `copy=`, the node is asked for the counts. A scrape on an event loop doesn't wait for that, and exports the
     counts that the previous scrape has asked for.

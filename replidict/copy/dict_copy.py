@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
 from threading import get_ident
 from typing import Any, TypeVar
 
@@ -86,6 +87,19 @@ STUCK_POLL = 0.25
 """How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
 
 Returned = TypeVar("Returned")
+
+
+def blame_link_to_leader(node: str, leader: str, behind: float, options: Options) -> str | None:
+    """Explain a timeout by the link between a node and its leader, if the node is many seconds `behind`.
+
+    A leader without a majority soon steps down. So if the node still hears from one, the majority is fine.
+    """
+    if not 4 * options.election_timeout < behind < inf:
+        return None
+    return (
+        f"{node} is {behind:.1f} s behind its leader, {leader}. The link between them is slow or loses packets, or one "
+        "of them is overloaded. Check `replidict members`"
+    )
 
 
 class DictCopy(ABC):
@@ -252,9 +266,9 @@ class DictCopy(ABC):
             )
         return "that a majority of the peers is running and reachable"
 
+    @abstractmethod
     def round_trips(self) -> dict[str, float]:
-        """Return the round trip to each member in seconds, by address, if this process runs the leader."""
-        return {}
+        """Return the round trip to each member in seconds, by address, if this process runs or shares the leader."""
 
     @abstractmethod
     def slow_link(self) -> str | None:

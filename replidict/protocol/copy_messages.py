@@ -16,6 +16,7 @@ Rules:
 
 from __future__ import annotations
 
+from math import inf
 from typing import Annotated, Any
 
 import msgspec
@@ -411,6 +412,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """The message of `DictFull` while the node has no memory for more values."""
     largest_write: int = 0
     """The size of the largest write that is accepted despite `out_of_memory`."""
+    round_trips: dict[str, float] = {}
+    """The round trip to each member in seconds, if the node leads and the process shares it."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):
@@ -463,7 +466,7 @@ class Pong(_AttachMessage, frozen=True, tag=10):
     seconds before the node made this message."""
     applied: int
     """The index of the last entry that the node has applied."""
-    leader_age: float = 0.0
+    leader_age: float = inf
     """The leader's own `age`, as the node has last heard it. Releases before 0.7.0 don't report it."""
 
 

@@ -272,6 +272,9 @@ class NodeLink(ABC):
         if message.route is not None and self._unverified:
             self.ask(lambda index: None)
 
+    def on_part(self, size: int) -> None:  # noqa: B027
+        """Note that `size` bytes of a scan or an update have arrived, which would start over on another connection."""
+
     @property
     def known_status(self) -> Status:
         """The node's last report. Until the first one arrives, this is the status of an empty node without a leader."""

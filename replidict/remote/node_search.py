@@ -8,12 +8,13 @@ Rules:
 3. If a host doesn't answer promptly, the next is tried as well, and the first connection that opens is used.
 4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
    other hosts have failed, too. An address that was only learned from a node may mean something else on this machine,
-   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before.
+   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before. No refusal
+   counts unless DNS confirms that the name still stands for that host.
 5. A refusal of the token stops the copy only if it comes from the cluster that has accepted the process before. Any
    other node at that address would refuse a valid token, too. If it shows that its cluster was restored or recovered
    from that one, rule 4 applies.
 6. DNS may be down when the process needs another node. So the members' names are looked up as soon as they are known,
-   and each keeps its targets until another lookup succeeds.
+   and again every few minutes. Each keeps its targets until another lookup succeeds.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ RETRY_PAUSE = 0.25  # seconds before a host that has failed is tried again
 LOOKUP_INTERVAL = 0.02  # how often to check whether a host name has been looked up, in seconds
 LOOKUP_VALID = 1.0  # seconds before a name is looked up again, if a node is needed
 LOOKUP_RETRY = 30.0  # seconds before a name without targets is looked up again, if no node is needed
+LOOKUP_REFRESH = 300.0  # the same for a name with targets
 LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
 
 FOREIGN = (
@@ -131,14 +133,14 @@ class NodeSearch:
         """Whether every host has failed since a node last accepted this process."""
         return all(None not in self._failures(address) for address in self.addresses)
 
-    def _trusted_failure(self, kind: type[ReplidictError]) -> tuple[str, ReplidictError] | None:
+    def _trusted_failures(self, kind: type[ReplidictError]) -> list[tuple[str, ReplidictError]]:
         trusted = [address for address in self.addresses if address in self.trusted]
-        return next(((at, each) for at in trusted for each in self._failures(at) if isinstance(each, kind)), None)
+        return [(at, each) for at in trusted for each in self._failures(at) if isinstance(each, kind)]
 
     @property
     def denial(self) -> type[SecurityError] | None:
         """The class of the error if an attempt has failed because of the token, the secret or the certificates."""
-        return next((kind for kind in (AccessDenied, SecurityError) if self._trusted_failure(kind)), None)
+        return next((kind for kind in (AccessDenied, SecurityError) if self._trusted_failures(kind)), None)
 
     @property
     def has_wrong_secret(self) -> bool:
@@ -195,9 +197,17 @@ class NodeSearch:
                     self.fail(host, self._judge_refusal(host, connection, error), now)
                 except ReplidictError as error:
                     self.fail(host, error, now)
-        if self.all_have_failed and (refusal := self._trusted_failure(StorageError)) is not None:
-            raise StorageError(f"the node {refusal[0]} refuses this process: {refusal[1]}")
+        if self.all_have_failed:
+            self._raise_if_cluster_is_gone()
         return None
+
+    def _raise_if_cluster_is_gone(self) -> None:
+        """Raise `StorageError` if another cluster has taken its place, unless DNS may yet lead elsewhere (rule 4)."""
+        if any(name.targets and name.asked_at is not None for name in self._names.values()):
+            return
+        for address, refusal in self._trusted_failures(StorageError):
+            if self._names[address].failure is None:
+                raise StorageError(f"the node {address} refuses this process: {refusal}")
 
     def _judge_refusal(self, host: Host, connection: DialedConnection, error: AccessDenied) -> ReplidictError:
         """Return why a host that refuses the token has failed, or raise `AccessDenied` if that is final (rule 5)."""
@@ -209,13 +219,13 @@ class NodeSearch:
         return StorageError(RESTORED) if connection.is_refused_by(self.origin) else ReplidictError(FOREIGN)
 
     def look_ahead(self, now: float) -> None:
-        """Look up the names that have no targets yet, while the process has a node (rule 6)."""
+        """Look up the names that have no targets or old ones, while the process has a node (rule 6)."""
         wanted = [
             address
             for address in self.addresses
             if (name := self._names.get(address)) is None
             or name.asked_at is not None
-            or (not name.targets and now >= name.valid_until + LOOKUP_RETRY)
+            or now >= name.valid_until + (LOOKUP_REFRESH if name.targets else LOOKUP_RETRY)
         ]
         if wanted:
             self._resolve(now, wanted)
@@ -283,7 +293,8 @@ class NodeSearch:
         for each in self._hosts.values():
             each.failure = None
         for name in self._names.values():
-            name.failure = None
+            if not name.targets:  # otherwise, the failure says that they are only remembered
+                name.failure = None
 
     def on_pause(self, seconds: float) -> None:
         """Give the attempts more time, because this process did not run for so long."""

@@ -5,7 +5,8 @@ Rules:
 1. The process leaves its node when its oldest unanswered ping or write is `PATIENCE` seconds old.
 2. A write counts only while the way from the process to the leader is slow, and `SLOWER` times as slow as the way from
    the leader to its majority. Otherwise the write would wait just as long on any other node.
-3. Nothing is overdue behind a large transfer that makes progress, because a move would make it start over.
+3. Nothing is overdue behind a large transfer that makes progress, because a move would make it start over. Large
+   values that follow each other quickly are not one transfer: a move loses little of them.
 4. Moving doesn't help if the process's own line is slow. So each move doubles the patience, until answers have been
    prompt for `WELL_AFTER` seconds, or the leader changes.
 """
@@ -25,6 +26,12 @@ SLOWER = 4
 LARGE_BYTES = int(PATIENCE * SLOWEST_LINE)
 """A message of this size is a large transfer: it may take too long on a line that works."""
 
+LONG = PATIENCE / 2
+"""A transfer is worth waiting for once it has taken this many seconds."""
+
+PART_BYTES = 4096
+"""Each part of a long scan or update is larger than this, however small its keys are."""
+
 
 class Overdue:
     """The answers for which one process waits. All times are on its own clock."""
@@ -41,7 +48,8 @@ class Overdue:
         self._counts_from = now
         self._staleness = 0.0  # the age of the node's copy, as of when its last answer arrived
         self._leader_age = 0.0
-        self._delivered = 0
+        self._delivered = self._applied = 0
+        self._upload_began = self._download_began = now  # when the oldest write, and the copy, last changed
         self.is_uploading = False
         """Whether a large write is in flight."""
         self.uploaded_at = -inf
@@ -74,18 +82,23 @@ class Overdue:
             self._pings.popleft()
         self._ping_since = self._pings[0] if self._pings else inf
         self._staleness, self._leader_age = now - pong.echo + pong.age, pong.leader_age
-        if self._staleness > PROMPT:
+        if now - pong.echo > PROMPT or self._is_on_the_links:
             self._late_at = now
         elif now >= self._late_at + WELL_AFTER:
             self.patience = PATIENCE
 
-    def observe(self, connection: DialedConnection, writes: InFlight | None, now: float) -> None:
-        """Look at what is on its way. Call this with each ping, and before acting on `due`."""
-        self._write_since, size = writes or (inf, 0)
+    def observe(self, connection: DialedConnection, writes: InFlight | None, applied: int, now: float) -> None:
+        """Look at what is on its way. `applied` is the copy's index. Call this with each ping, and before acting on
+        `due`."""
+        since, size = writes or (inf, 0)
+        if since != self._write_since:
+            self._write_since, self._upload_began = since, now
+        if applied != self._applied:
+            self._applied, self._download_began = applied, now
         self.is_uploading = size >= LARGE_BYTES
-        if self.is_uploading and self._upload_advances(connection, size, now):
+        if self.is_uploading and self._upload_advances(connection, size, now) and now >= self._upload_began + LONG:
             self.excuse(now)
-        if connection.arriving >= LARGE_BYTES:
+        if connection.arriving >= LARGE_BYTES and now >= self._download_began + LONG:
             self.excuse(connection.received_at)
 
     def _upload_advances(self, connection: DialedConnection, size: int, now: float) -> bool:

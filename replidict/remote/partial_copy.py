@@ -277,11 +277,14 @@ class PartialCopy(RemoteCopy):
             for effect in effects:
                 if type(effect) is fx.Page:
                     self.reads.on_page(effect)
+                    self.link.on_part(len(message.effects))
                 elif type(effect) is fx.Progress:
                     update, self._update = self._update, []
                     self._apply_update(update, effect)
                 else:
                     self._update.append(effect)
+            if self._update:
+                self.link.on_part(len(message.effects))
             return
         self._needs_full_step = True
         if isinstance(message, msg.Granted):

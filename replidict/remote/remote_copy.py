@@ -23,7 +23,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from replidict.copy.dict_copy import OF_PARENT, DictCopy
+from replidict.copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
 from replidict.copy.locks import holder_at
 from replidict.errors import ReadTimeout, ReplidictError
 from replidict.machine.codec import Codec
@@ -132,7 +132,16 @@ class RemoteCopy(DictCopy):
 
     @override
     def slow_link(self) -> str | None:
-        return self.link.slowness()
+        link = self.link
+        report, leader, slowness = link.last_status, link.leader, link.slowness()
+        if slowness or report is None or leader is None or report.status.is_leader or self.stuck is not None:
+            return slowness
+        return blame_link_to_leader(f"the node {link.address}", leader, report.at - report.fresh_as_of, self._options)
+
+    @override
+    def round_trips(self) -> dict[str, float]:
+        report = self.link.last_status
+        return report.round_trips if report is not None and self.link.accepted else {}
 
     @override
     def status(self) -> Status:

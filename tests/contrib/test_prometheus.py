@@ -133,7 +133,8 @@ def test_no_counter_drops_when_a_quota_is_removed(d):
     assert [name for name, value in counters().items() if value < before[name]] == []
 
 
-def test_the_leader_exports_its_round_trips(tmp_path):
+@pytest.mark.parametrize("share", [False, True])
+def test_the_leader_exports_its_round_trips(tmp_path, share):
     """There is one for each other member. Followers export none, but `members` has them everywhere."""
 
     def exported(node):
@@ -145,5 +146,5 @@ def test_the_leader_exports_its_round_trips(tmp_path):
         followers = {status.address, *status.peers} - {status.leader}
         return timed == followers and exported(node) == (followers if status.is_leader else set())
 
-    with cluster(tmp_path) as nodes:
+    with cluster(tmp_path, share=share) as nodes:
         wait_until(lambda: all(map(is_right, nodes)), "the round trips are known")

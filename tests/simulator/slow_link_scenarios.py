@@ -8,6 +8,8 @@ from itertools import permutations
 
 from replidict.copy.locks import HELD
 from replidict.copy.proposals import Write
+from replidict.copy.queries import Pairs
+from replidict.copy.reads import QueryRead
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.protocol.peer_messages import TryLinks
@@ -23,8 +25,8 @@ MTU, SIZE, TIMEOUT = 1400, 2000, 5.0
 class Programs:
     """A cluster with a program on each node, which holds a lock. `of_follower` has no copy if `copy` is empty."""
 
-    def __init__(self, cluster: Cluster, copy: tuple[str, ...] | None = None) -> None:
-        self.cluster = cluster
+    def __init__(self, cluster: Cluster, copy: tuple[str, ...] | None = None, size: int = SIZE) -> None:
+        self.cluster, self._size = cluster, size
         listeners, self.first, self.follower = started(cluster)
         self.all = [
             connected(listeners, address, f"program {number}", copy=copy if machine is self.follower else None)
@@ -47,8 +49,8 @@ class Programs:
         return a_leader(self.cluster).node.status().term - self._term
 
     def submit(self, program) -> Write:
-        value = f"{program.name} {self.cluster.loop.now}|".ljust(SIZE)
-        write = Write(cmd.Put(encode_key(program.name), encode(value)), SIZE, lambda: None, None, TIMEOUT)
+        value = f"{program.name} {self.cluster.loop.now}|".ljust(self._size)
+        write = Write(cmd.Put(encode_key(program.name), encode(value)), self._size, lambda: None, None, TIMEOUT)
         program.copy.proposals.submit(write)
         return write
 
@@ -128,6 +130,21 @@ def a_node_sends_slowly_to_its_leader(cluster: Cluster) -> None:
     """The node answers pings at once, but the writes that it forwards queue up."""
     programs = Programs(cluster, copy=())
     narrow_from(cluster, programs.follower.address, 5_000)
+    programs.keep_working()
+
+
+def large_values_queue_up_for_a_program(cluster: Cluster) -> None:
+    """One of them is always arriving, but the program falls further and further behind."""
+    programs = Programs(cluster, size=40_000)
+    cluster.network.bandwidth[programs.follower.address, programs.of_follower.name] = 120_000
+    programs.keep_working()
+
+
+def large_values_queue_up_for_a_node(cluster: Cluster) -> None:
+    """The same in the other direction."""
+    programs = Programs(cluster, size=40_000)
+    cluster.network.bandwidth[programs.of_follower.name, programs.follower.address] = 70_000
+    programs.write(6)  # until it moves, it sheds a few writes that would time out
     programs.keep_working()
 
 
@@ -257,6 +274,20 @@ def a_large_value_goes_there_and_back(cluster: Cluster) -> None:
 def a_large_value_is_sent_without_a_copy(cluster: Cluster) -> None:
     """The node has nothing to send to such a program until the value has arrived."""
     _large_value_on_own_line(cluster, ())
+
+
+def many_small_keys_cross_a_slow_line(cluster: Cluster) -> None:
+    """A program gets them in many small messages, first for its copy and then as the result of a scan."""
+    listeners, first, follower = started(cluster)
+    program = connected(listeners, follower.address, copy=("k",))
+    cluster.network.bandwidth |= {(address, program.name): 15_000 for address in cluster.machines}
+    items = [(encode_key(f"k{number}"), encode(f"{number}|")) for number in range(4000)]
+    first.node.proposals.submit(Write(cmd.Update(items), 100, lambda: None))
+    until(cluster, lambda: program.copy.machine.find("k0") is not None, "it has the keys", 30.0)
+    program.copy.reads.submit(scan := QueryRead(lambda: None, Pairs(None), linearizable=False))
+    until(cluster, lambda: scan.answered, "its scan is answered", 30.0)
+    if program.link._connections > 1:
+        raise Violation("manners", f"the transfers have started over {program.link._connections - 1} times")
 
 
 def a_program_has_a_slow_line_to_all(cluster: Cluster) -> None:

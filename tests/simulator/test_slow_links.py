@@ -1,10 +1,18 @@
 """What slow links and a DNS outage look like to users. `slow_link_scenarios` shows that calls succeed meanwhile."""
 
+from math import inf
+from types import SimpleNamespace
+
 import pytest
 
 from replidict.copy.calls import given_up
+from replidict.copy.proposals import InFlight
 from replidict.errors import ReplidictError
 from replidict.options import Options
+from replidict.protocol.copy_messages import Pong
+from replidict.remote import node_search
+from replidict.remote.overdue import PATIENCE, Overdue
+from replidict.server import connected_processes
 from tests.simulator.connected import both_ways, connected, wait
 from tests.simulator.connected_scenarios import put_through, started
 from tests.simulator.run_under_faults import new_cluster
@@ -43,6 +51,18 @@ def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
     assert f"behind its leader, {leader.address}" in error and "majority" not in error
 
 
+def test_a_program_is_told_of_the_slow_link_behind_its_node(cluster):
+    """This one can't move, like a process that shares a node."""
+    listeners, leader, follower = started(cluster)
+    listeners.names |= {address: [follower.address] for address in cluster.machines}
+    program = connected(listeners, follower.address)
+    cluster.network.bandwidth[leader.address, follower.address] = 10_000
+    write = put_through(program, "large", 100_000)
+    wait(cluster, 5.0)
+    error = str(given_up(program.copy, write, 5.0))
+    assert f"behind its leader, {leader.address}" in error and "majority" not in error
+
+
 def test_a_timeout_names_the_slow_link_to_the_node(cluster):
     """It doesn't blame the majority, which has not seen the write yet."""
     listeners, leader, _ = started(cluster)
@@ -70,3 +90,57 @@ def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
     write = put_through(program, "key")
     until(cluster, lambda: write.answered, "its write is answered", 2.0)
     assert write.error is None
+
+
+def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
+    """The other members have got new IP addresses long before DNS goes down."""
+    monkeypatch.setattr(node_search, "LOOKUP_REFRESH", 2.0)
+    listeners, _, follower = started(cluster)
+    listeners.names |= {address: ["gone:1"] for address in cluster.machines if address != follower.address}
+    program = connected(listeners, follower.address)
+    listeners.names.clear()
+    wait(cluster, 4.0)
+    program.resolve = lambda address: None
+    follower.crash()
+    write = put_through(program, "key")
+    until(cluster, lambda: write.answered, "its write is answered", 2.0)
+    assert write.error is None
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monkeypatch, hangs):
+    """The IP addresses may have been reused. The program carries on once it reaches its own cluster again."""
+
+    def resolve(address):
+        if not hangs:
+            raise ReplidictError("the name can't be resolved")
+
+    listeners, _, follower = started(cluster)
+    program = connected(listeners, follower.address)
+    wait(cluster, 2.0)
+    program.resolve = resolve
+    with monkeypatch.context() as reused:
+        reused.setattr(connected_processes, "cluster_identity", lambda node: "another cluster")
+        program.link.connection.close()
+        wait(cluster, 3.0)
+    assert program.copy.failure is None
+    write = put_through(program, "key")
+    until(cluster, lambda: write.answered, "its write is answered", 2.0)
+    assert write.error is None
+
+
+def test_a_late_write_is_not_held_against_a_node_of_an_older_release():
+    """Such a node doesn't tell whether its leader is just as late, so all programs would move under overload."""
+    overdue = Overdue()
+    overdue.on_pong(Pong(echo=5.0, clock=0, index=1, age=2.0, applied=1), now=5.0)
+    overdue.observe(SimpleNamespace(arriving=0), InFlight(since=0.0, largest=100), 1, 5.0)
+    assert overdue.due == inf
+
+
+def test_the_patience_is_reset_despite_rare_heartbeats():
+    """With `heartbeat=1`, the copy of a healthy node is often more than a second old."""
+    overdue = Overdue()
+    overdue.on_move(0.0)
+    for now in range(20):
+        overdue.on_pong(Pong(echo=now, clock=0, index=1, age=1.5, applied=1, leader_age=1.0), now)
+    assert overdue.patience == PATIENCE

@@ -410,9 +410,10 @@ class CopyFeed(ABC, Generic[Served]):
         # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
         time = node.cluster_clock.now()
+        status = self._reported_status()
         report = msg.NodeStatus(
             route=number,
-            status=self._reported_status(),
+            status=status,
             clock=time,
             at=now,
             fresh_as_of=fresh_as_of,
@@ -424,6 +425,7 @@ class CopyFeed(ABC, Generic[Served]):
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
             out_of_memory=out_of_memory,
             largest_write=node.proposals.largest_write,
+            round_trips=node.round_trips() if status.sharing == "attached" and status.peers else {},
         )
         # Only full copies hide expired keys, and they are always due.
         full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))

@@ -52,6 +52,24 @@ def large_transfers_get_time() -> Replacements:
     yield overdue, "LARGE_BYTES", inf
 
 
+@mutant("overdue 3", scenario=scenarios.many_small_keys_cross_a_slow_line)
+def a_transfer_may_have_many_parts() -> Replacements:
+    """A long scan starts over on the next node."""
+    yield NetworkLink, "on_part", lambda self, size: None
+
+
+@mutant("overdue 3", scenario=scenarios.large_values_queue_up_for_a_program)
+def many_downloads_are_not_one_transfer() -> Replacements:
+    """A program never leaves a slow node while the cluster keeps writing large values."""
+    yield overdue, "LONG", 0.0
+
+
+@mutant("overdue 3", scenario=scenarios.large_values_queue_up_for_a_node)
+def many_uploads_are_not_one_transfer() -> Replacements:
+    """A program never leaves a slow node while it keeps writing large values."""
+    yield overdue, "LONG", 0.0
+
+
 @mutant("overdue 3", scenario=scenarios.a_large_upload_stalls)
 def large_transfers_must_advance() -> Replacements:
     """A program waits for an upload that is stuck."""
@@ -87,8 +105,8 @@ def a_glimpse_of_the_leader_is_not_enough() -> Replacements:
 def an_upload_is_no_silence() -> Replacements:
     """A program leaves each node for its silence while it is still sending to it."""
 
-    def observe(self, connection, writes, now):
-        original(self, connection, writes, now)
+    def observe(self, *arguments):
+        original(self, *arguments)
         self.is_uploading, self.uploaded_at = False, -inf
 
     original = Overdue.observe
