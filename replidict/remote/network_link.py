@@ -221,8 +221,10 @@ class NetworkLink(NodeLink):
         overdue = self._overdue
         overdue.observe(connection, self.copy.proposals.in_flight(), self.last_applied, now)
         self._heard_at = max(self._heard_at, overdue.uploaded_at)
-        if self._route is None or self.copy.is_receiving_state or not self.copy.is_readable:
+        if self.copy.is_receiving_state or not self.copy.is_readable:
             overdue.excuse(now)
+        elif self._route is None:  # the node gets to answer one ping under its next leader
+            overdue.postpone(now + self._ping_interval + PING_INTERVAL)
         due = overdue.due
         if now >= due and self.search.has_other(self.host):
             self._leave_slow_node(

@@ -114,6 +114,10 @@ class Overdue:
         """Don't hold the time before `until` against the node."""
         self._counts_from = max(self._counts_from, until)
 
+    def postpone(self, until: float) -> None:
+        """Don't leave the node before `until`, but keep counting."""
+        self.excuse(until - self.patience)
+
     def on_move(self, now: float) -> None:
         """Be more patient with the next node (rule 4)."""
         self.patience, self._late_at = 2 * self.patience, now

@@ -133,9 +133,12 @@ class RemoteCopy(DictCopy):
     @override
     def slow_link(self) -> str | None:
         link = self.link
-        report, leader, slowness = link.last_status, link.leader, link.slowness()
-        if slowness or report is None or leader is None or report.status.is_leader or self.stuck is not None:
+        if slowness := link.slowness():
             return slowness
+        report, leader = link.last_status, link.leader
+        # Without a route, the report may be from the previous node.
+        if report is None or leader is None or link.route() is None or report.status.is_leader or self.stuck:
+            return None
         return blame_link_to_leader(f"the node {link.address}", leader, report.at - report.fresh_as_of, self._options)
 
     @override

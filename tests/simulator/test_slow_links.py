@@ -10,6 +10,7 @@ from replidict.copy.proposals import InFlight
 from replidict.errors import ReplidictError
 from replidict.options import Options
 from replidict.protocol.copy_messages import Pong
+from replidict.protocol.peer_messages import Propose
 from replidict.remote import node_search
 from replidict.remote.overdue import PATIENCE, Overdue
 from replidict.server import connected_processes
@@ -72,6 +73,36 @@ def test_a_timeout_names_the_slow_link_to_the_node(cluster):
     wait(cluster, 5.0)
     error = str(given_up(program.copy, write, 5.0))
     assert f"{leader.address} has not answered a ping" in error and "majority" not in error
+
+
+def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
+    """A leader on a slow link hands over just before its programs would leave it."""
+    listeners, leader, follower = started(cluster)
+    program = connected(listeners, follower.address)
+    wait(cluster, 1.0)
+    cluster.network.mtu[program.name, follower.address] = 1400
+    write = put_through(program, "key", 2000)
+    wait(cluster, 2.2)
+    link = [frozenset((leader.address, follower.address))]
+    cluster.network.refuse_between(link)
+    wait(cluster, 0.6)
+    cluster.network.let_through(link)
+    until(cluster, lambda: write.answered, "its write is answered", 2.0)
+
+
+@pytest.mark.parametrize("copy", [None, ()])
+def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
+    """The write has waited for the previous leader, and not for a link."""
+    listeners, leader, follower = started(cluster)
+    program = connected(listeners, follower.address, copy=copy)
+    wait(cluster, 1.0)
+    connection = program.link.connection
+    cluster.network.filter = lambda sender, receiver, message: not isinstance(message, Propose)
+    put_through(program, "key")
+    wait(cluster, 2.0)
+    leader.crash(silently=True)
+    wait(cluster, 5.0)
+    assert program.link.connection is connection
 
 
 @pytest.mark.parametrize("hangs", [False, True])
