@@ -15,7 +15,7 @@ from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 
 from typing_extensions import override
 
-from replidict.copy.dict_copy import OF_PARENT, DictCopy
+from replidict.copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
 from replidict.copy.loop import LONGEST_PAUSE
 from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
@@ -568,15 +568,11 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def slow_link(self) -> str | None:
-        """A leader without a majority soon steps down. So if this node still hears from one, the majority is fine."""
         state = self.engine.state
         leader, behind = state.leading_peer, self.clock() - self.engine.read_index.fresh_as_of
-        if leader is None or self.stuck is not None or not 4 * state.options.election_timeout < behind < inf:
+        if leader is None or self.stuck is not None:
             return None
-        return (
-            f"this node is {behind:.1f} s behind its leader, {state.address_of(leader.address)}. The link between "
-            "them is slow or loses packets, or one of them is overloaded. Check `replidict members`"
-        )
+        return blame_link_to_leader("this node", state.address_of(leader.address), behind, state.options)
 
     @override
     def status(self) -> Status:
