@@ -156,7 +156,8 @@ _FLAGS = {
 
 _CALL = re.compile(rf"^(?:TLS|Options)\(((?:{'|'.join(_FLAGS)}).*?)\): ")
 # Quoted text, such as a key, is matched first, so that nothing in it is mistaken for an argument.
-_ARGUMENT = re.compile(rf"""(?<![^\s(])(?:'[^']*'|"[^"]*"|({"|".join(_FLAGS)})(?=([^\s,.:]?)))""")
+# So is `key=` with a number, which is how SQLite names a damaged page.
+_ARGUMENT = re.compile(rf"""(?<![^\s(])(?:'[^']*'|"[^"]*"|key=\d|({"|".join(_FLAGS)})(?=([^\s,.:]?)))""")
 
 
 def _with_flags(error: Exception) -> str:

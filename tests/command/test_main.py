@@ -134,6 +134,7 @@ def test_a_wrong_command_line(line: str, why: str) -> None:
         ("let it join with voter=False", "let it join with --no-vote"),
         ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
         ("longer than Options(max_key_bytes=1): split it", None),
+        ("SQLite finds it damaged: Failed to read ptrmap key=8", None),
     ],
 )
 def test_errors_name_flags(raised: str, printed: str | None) -> None:
