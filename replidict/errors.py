@@ -141,7 +141,8 @@ class StorageError(ReplidictError):
     the directory.
 
     An open node that raises this error has stopped: it acknowledges no writes, does not vote and serves no reads.
-    Repair the disk and open the directory again, or remove the member and add a new one with an empty directory.
+    Fix the cause, and open the directory again. A member with damaged files then repairs itself, or raises this error
+    with the reason why it can't. Keep the directory, because it may have the only copy of some writes.
 
     There are two exceptions, in which plain reads still work: see `Status.read_only` and `Status.stuck_on`.
 

@@ -124,7 +124,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     Args:
         path: The node's own directory, which is created if it does not exist. The list of members is stored there, too,
-            so `peers`, `join` and `voter` are used only when the node is opened for the first time.
+            so `peers`, `join` and `voter` change the members only when the node is first opened. Keep passing `peers`
+            or `join`, because a damaged member needs one of them, or `discover`, to repair itself.
         address: "host:port" at which the peers reach this node, or None for a single node without a network.
             With `discover`, it may differ from the last time that the directory was opened.
         listen: "host:port" at which this node listens, if it differs from `address`. Use "0.0.0.0:7001", for example,
@@ -144,8 +145,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         leader_priority: Among healthy voters, one with the highest priority leads. A node with priority 0 votes, but
             leads only until it can hand over. With `discover`, members with a higher priority are also preferred as
             voters.
-        timeout: The default timeout of all calls, in seconds. With `join`, it also limits how long the constructor
-            waits.
+        timeout: The default timeout of all calls, in seconds. It also limits how long the constructor waits for the
+            cluster to admit a node that joins or repairs itself.
         tls: Certificates that protect the connections.
         secret: A secret of at least 8 bytes that all nodes share. It authenticates and encrypts the connections. To
             change it without downtime, give a list: the node uses the first secret, and accepts all of them.
@@ -162,8 +163,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     Raises:
         ValueError: An argument is invalid, or the node already belongs to a different cluster than the one that `join`
             or `peers` names.
-        StorageError: The directory can't be used: it is damaged, in use, or was written by a newer release. Or a single
-            node would start with an empty dict, although its `archive` has data or can't be read.
+        StorageError: The directory can't be used: it is in use, was written by a newer release, or has damage that the
+            node can't repair (see `Options.repair`). Or a single node would start with an empty dict, although its
+            `archive` has data or can't be read.
         RemovedError: This node was removed, or its cluster was recovered without it.
         SecurityError: The node would accept unauthenticated connections from the network, or a file that `tls` names
             can't be used.

@@ -54,7 +54,7 @@ def _retention_of(given: str | float) -> object:
 @click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
 @click.option("--bootstrap", is_flag=True, help="Create a new cluster on the first start.")
 @click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
-@click.option("--join", metavar="HOST:PORT", help="Join this member's cluster on the first start.")
+@click.option("--join", metavar="HOST:PORT", help="Join this member's cluster. Keep it for repairs.")
 @click.option(
     "--discover", multiple=True, envvar="REPLIDICT_DISCOVER", metavar="HOST:PORT",
     help="Find the other nodes here; may be repeated.",
