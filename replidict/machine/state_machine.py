@@ -97,7 +97,8 @@ class LoadedState:
         known = replaces.coordination.leases.expiring if replaces else {}
         self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
         self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
-        self.item_bytes = weights_at(_level_in(self.other_rows)).weigh(self.items.values())
+        self.level = _level_in(self.other_rows)
+        self.item_bytes = weights_at(self.level).weigh(self.items.values())
 
     def digest(self) -> bytes:
         """Return the digest of the state."""

@@ -16,6 +16,10 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.raft.state import RaftState
 from replidict.storage.directory import leave_note
 
+FINAL_ORIGIN_LEVEL = 6
+"""From this feature level on, a cluster's origin never changes. Below it, a new leader of release 0.5.0 or 0.6.0
+replaces the origin if it raises the level before it has applied its predecessor's entry."""
+
 
 def stop_diverged(state: RaftState, finding: str) -> NoReturn:
     """Leave the note, and raise `StorageError`. `finding` says how this node differs."""
@@ -42,11 +46,25 @@ def check_conflict(state: RaftState, index: int) -> None:
 def check_snapshot(state: RaftState, machine: StateMachine, snapshot: LoadedState) -> None:
     """Stop the node if a later snapshot doesn't continue the log that this node has applied. That can't be told if the
     snapshot is more than `term_ids.KEPT` terms ahead."""
-    # A cluster's first term has no id, so the term ids can't tell two young clusters apart.
-    origin = machine.system_rows.encoded.get("identity")
-    if machine.revision and origin not in (None, snapshot.other_rows.get("identity")):
+    if _is_of_another_founding(machine, snapshot):
         stop_diverged(state, "the leader's snapshot is from a cluster that was founded anew at the same addresses")
     index = state.last_applied
     theirs = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW)).at(index)
     if index and theirs not in (None, machine.term_ids.at(index)):
         stop_diverged(state, f"the leader's snapshot lacks entry {index} of the log, which is committed here")
+
+
+def _is_of_another_founding(machine: StateMachine, snapshot: LoadedState) -> bool:
+    """Whether the snapshot is certainly from another cluster. The term ids can't tell, because a cluster's first term
+    has none."""
+    origin = machine.system_rows.encoded.get("identity")
+    if not machine.revision or origin in (None, snapshot.other_rows.get("identity")):
+        return False
+    if machine.level >= min(snapshot.level, FINAL_ORIGIN_LEVEL) or snapshot.revision < machine.revision:
+        return True
+    # The origin may just have been replaced. In that case, this node has every value that is old enough.
+    return any(
+        (own := machine.items.get(key)) is None or (own.revision, own.value) != (item.revision, item.value)
+        for key, item in snapshot.items.items()
+        if item.revision <= machine.revision
+    )

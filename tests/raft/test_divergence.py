@@ -1,0 +1,50 @@
+"""A snapshot with another origin stops a member only if it can't be from the member's own cluster."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from replidict import StorageError
+from replidict.machine import commands as cmd
+from replidict.raft.divergence import check_snapshot
+from replidict.storage import snapshot
+from replidict.storage.directory import DIVERGED
+from tests.support.storage import rig
+
+
+def found(node, level, origin, keys):
+    node.perform_alone(cmd.RaiseLevel(level, origin))
+    for key in keys:
+        node.put(key, origin)
+
+
+def send_snapshot(leader, member):
+    _, loaded = snapshot.load(leader.snapshot(leader.file.with_name("snapshot")).path)
+    state = SimpleNamespace(
+        own_address="a", directory=member.file.parent, store=member.store, last_applied=member.machine.applied_index
+    )
+    check_snapshot(state, member.machine, loaded)
+
+
+@pytest.mark.parametrize("later_level", [6, 7])
+def test_an_origin_that_an_earlier_release_has_replaced_stops_nobody(tmp_path, later_level):
+    """The member has applied the first leader's entries, but not those of the second."""
+    with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
+        found(member, 5, "first", "ab")
+        found(leader, 5, "first", "ab")
+        found(leader, 6, "second", "bc")
+        leader.perform_alone(cmd.RaiseLevel(later_level))
+        send_snapshot(leader, member)
+    assert not (tmp_path / "member" / DIVERGED).exists()
+
+
+@pytest.mark.parametrize(
+    ("own_level", "level", "keys"), [(5, 5, "xxx"), (6, 7, "xxx"), (5, 7, "xyz"), (5, 7, "abc"), (5, 7, "")]
+)
+def test_a_second_founding_is_noticed(tmp_path, own_level, level, keys):
+    """Either the origin can't have been replaced, or the data shows that the clusters differ."""
+    with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
+        found(member, own_level, "first", "ab")
+        found(leader, level, "second", keys)
+        with pytest.raises(StorageError, match="founded anew"):
+            send_snapshot(leader, member)
