@@ -360,8 +360,9 @@ class Automatic(HelperThread):
         """Take an extra snapshot in the calling thread. The node's thread must not be running."""
         self._take(self._backups.write_before_start, extra=True)
 
-    def drop_extras(self) -> bool:
-        """Delete the extra snapshots (rule 4). Returns whether there were any."""
+    def drop_extras(self) -> int:
+        """Delete the extra snapshots (rule 4). Returns how many bytes were freed."""
+        freed = 0
         extras = [file for file in self._own if EXTRA in file.name]
         if extras:
             self._own, self._no_extra_before = (
@@ -369,8 +370,10 @@ class Automatic(HelperThread):
                 clock() + POLL_INTERVAL,
             )
             for file in extras:
+                with suppress(OSError):  # it has just been deleted
+                    freed += (self._home / file.name).stat().st_size
                 remove(self._home / file.name)
-        return bool(extras)
+        return freed
 
     def _make_due(self) -> None:
         poll_at = clock() + POLL_INTERVAL * (1 + random.random())

@@ -193,11 +193,12 @@ class LocalHistory:
         if lacking + MARGIN // 2 <= 0:
             return False
         freed = self._drop(self._ordinary_segments(), lacking + MARGIN // 2)
-        had_extras = freed < lacking and self._automatic.drop_extras()
+        if freed < lacking:
+            freed += self._automatic.drop_extras()
         freed += self._drop(self._segments.copy(), lacking - freed)
         if freed:
             self._complain("the disk is nearly full")
-        return had_extras or freed > 0
+        return freed > 0
 
     def _write_now(self, last: int) -> None:
         """Write the entries up to `last` in the calling thread. The node's thread must not be running."""

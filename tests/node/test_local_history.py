@@ -270,7 +270,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         assert sum("extra" not in file.name for file in automatic.files) == 2
 
 
-@pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight"])
+@pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight", "a tight disk fills up"])
 def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkeypatch, then):
     """Otherwise, the last state from before the mistake would be up to six hours old."""
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
@@ -294,6 +294,9 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
             wait_until(lambda: d.status().log_entries < 20, "the segments are written")
         if "tight" in then:
             history._give_way(0)
+        if "fills up" in then:
+            automatic._take(extra=True)
+            assert history._give_way(100_000)  # deleting the extra snapshot is enough
         automatic._take()
         assert has(tmp_path, good) and not has(tmp_path, good + 15)
         automatic._take()
