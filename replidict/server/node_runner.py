@@ -500,12 +500,12 @@ def _connect_store(
     """Open an existing database. After a crash, its rows are checked before the write-ahead log is copied into it, so
     that damaged files stay as they were found. Raises `StorageError`."""
     file = directory.file.absolute()
-    state = None
+    checked: dict[sqlite3.Connection, Store] = {}  # `connect` reconnects if it converts the file of an old release
 
     def check_rows(db: sqlite3.Connection) -> None:
-        nonlocal state
         mark = read_mark(directory.path) if durability == "fsync" else None
-        state = Store(db, file.as_uri(), log_retain=0, mark=mark).read_state()
+        checked[db] = Store(db, file.as_uri(), log_retain=log_retain, mark=mark)
+        checked[db].preload()
 
     connection = connect(file, durability, check_rows)
     cleanup.callback(connection.close)
@@ -515,10 +515,8 @@ def _connect_store(
         open_files = OpenFiles(file)
     except OSError as error:
         raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
-    store = Store(
-        connection, file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal, file=file, open_files=open_files
-    )
-    store.preloaded = state
+    store = checked.get(connection) or Store(connection, file.as_uri(), log_retain=log_retain, mark=wal.mark)
+    store.attach(file, wal, open_files)
     return store
 
 

@@ -25,12 +25,15 @@ FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
 text."""
 
 
-def damaged(file: Path, what: str) -> DamagedStorageError:
+def damaged(file: Path, what: str, *, repairable: bool = True) -> DamagedStorageError:
     """Return the error for a node's database. `what` describes the damage."""
     finding = f"{file}: {what}"
+    if repairable:
+        outlook = "A member of a healthy cluster repairs itself when it is restarted"
+    else:
+        outlook = "A restart won't repair it"
     error = DamagedStorageError(
-        f"{finding}. The file is damaged, and this node will not use it. A member of a healthy cluster repairs itself "
-        f"when it is restarted. {damage_advice(file.parent)}"
+        f"{finding}. The file is damaged, and this node will not use it. {outlook}. {damage_advice(file.parent)}"
     )
     error.finding = finding
     return error

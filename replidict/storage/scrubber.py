@@ -189,7 +189,7 @@ class Scrubber:
         """Stop the node, and leave a note so that it is not started again (rule 4)."""
         text = f"{what} is not what this node has in memory, though its checksum is right"
         note = f"{self._store.name}: {text}. One of the two has changed. {damage_advice(self._directory)}"
-        raise self._store.broken(text + leave_note(self._directory, note))
+        raise self._store.broken(text + leave_note(self._directory, note), repairable=False)
 
     def _follow(self, changes: Changes) -> None:
         """Correct the count if these changes remove rows that were already read."""

@@ -473,5 +473,5 @@ def read_system_rows(db: sqlite3.Connection, journal: Overwrites, after: str = "
         select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
         removed = set(unfinished(db).names)
         with closing(checked(db.execute(select, (after,)), named_row_crc, "the row {!r} of `kept`")) as rows:
-            stored = (row for row in rows if row[0] not in removed)
-            yield from journal.over_system_rows(stored) if journal else stored
+            stored = (row for row in rows if row[0] not in removed) if removed else rows
+            yield from journal.over_system_rows(stored) if journal.deadlines else stored

@@ -74,13 +74,9 @@ class Store:
         log_retain: int,
         mark: HighWaterMark | None = None,
         wal: WriteAheadLog | None = None,
-        file: Path | None = None,
-        open_files: OpenFiles | None = None,
     ) -> None:
         """`connection` is an open connection to `uri` in autocommit mode, for example from `database.connect`. `close`
-        closes both the connection and `mark`. `file` is the path of the database. If it is None, the free space on the
-        disk is not checked. Without `open_files`, the store doesn't notice if its files are lost. Without `wal`, it
-        runs no checkpoints.
+        closes both the connection and `mark`. Without `wal`, the store runs no checkpoints. See also `attach`.
 
         Raises `StorageError` if the contents of the file are damaged or contradict each other.
         """
@@ -96,16 +92,15 @@ class Store:
         """Whether the last compaction would have deleted more entries without `kept_after`."""
         self.on_compact: Callable[[], None] = lambda: None
         """Called whenever the store looks for log entries to delete."""
-        self.preloaded: LoadedState | None = None
-        """The state in the tables, if the owner has already read it. `load_into` takes it from here."""
+        self._preloaded: LoadedState | None = None
         self._db = connection
         self._mark = mark
         self._failed: StorageError | None = None
         self._interrupted = StorageError(f"{self.name}: a write was interrupted. This node has stopped")
         self.term_pending = False
         """Whether the term, the vote or the configuration has changed and is not on disk yet."""
-        self._open_files = open_files
-        self.space = DiskSpace(connection, file)
+        self._open_files: OpenFiles | None = None
+        self.space = DiskSpace(connection, None)
         self.wal = wal
         self._wal_due_in: float = 0
         """How many more bytes may be committed before `_tend_wal` is due."""
@@ -158,6 +153,16 @@ class Store:
         if self.committed > self.log.last_index:
             raise self.broken(f"entry {self.committed} was committed, but the log ends at {self.log.last_index}")
 
+    def attach(self, file: Path, wal: WriteAheadLog, open_files: OpenFiles) -> None:
+        """Take charge of a running node's files: run checkpoints, update the mark, keep room on the disk, and notice if
+        the files are lost. Raises `StorageError`."""
+        self.wal = wal
+        self._mark = wal.mark
+        self._open_files = open_files
+        self.space = DiskSpace(self._db, file)
+        self.table.fits = self.space.fits
+        self.measure()
+
     # -- reading --------------------------------------------------------------------------------------------------
 
     def _load_log(self, start: schema.LogStart) -> tuple[log.CachedLog, int]:
@@ -176,17 +181,20 @@ class Store:
         with self.errors("read"):
             return log.read_entries(self._db, self.format.number, first, last, max_bytes)
 
-    def read_state(self) -> LoadedState:
-        """Read and check the state in the tables. Raises `StorageError`."""
+    def _read_state(self) -> LoadedState:
+        self.journal.load()
+        return load_state(self._db, self.applied, journal=self.journal.overwrites)
+
+    def preload(self) -> None:
+        """Read and check the state in the tables now, and keep it for `load_into`. Raises `StorageError`."""
         with self.errors("read"):
-            self.journal.load()
-            state, self.preloaded = self.preloaded, None
-            return state or load_state(self._db, self.applied, journal=self.journal.overwrites)
+            self._preloaded = self._read_state()
 
     def load_into(self, machine: StateMachine) -> None:
         """Load the state from the tables into the state machine. Raises `StorageError`."""
         with self.errors("read"):
-            machine.load(self.read_state())
+            state, self._preloaded = self._preloaded, None
+            machine.load(state or self._read_state())
 
     # -- what is to be written --------------------------------------------------------------------------------------
 
@@ -692,10 +700,10 @@ class Store:
             f"nothing more. {cure}"
         )
 
-    def broken(self, what: str) -> StorageError:
+    def broken(self, what: str, *, repairable: bool = True) -> StorageError:
         """Mark the store as permanently failed because its contents are damaged, and return the error. `what` describes
         the damage."""
-        self._failed = damaged(path_of(self.uri), what)
+        self._failed = damaged(path_of(self.uri), what, repairable=repairable)
         return self._failed
 
     # -- snapshots --------------------------------------------------------------------------------------------------

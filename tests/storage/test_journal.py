@@ -5,6 +5,7 @@ import random
 import shutil
 import sys
 from contextlib import closing, suppress
+from unittest import mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.node.local_history import MARGIN
 from replidict.node.memory_guard import MemoryGuard
-from replidict.storage import disk_space, journal, large_values, scrubber, snapshot, state_table
+from replidict.storage import disk_space, journal, large_values, log, scrubber, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
 from replidict.storage.offline import find_damage
@@ -193,6 +194,21 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
         flip(path / FILE_NAME, offset, offset % 8)
         verdicts.append(verdict(path, expected))
     assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
+
+
+def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):
+    """They are checked before the first checkpoint, and the node goes on with what was read."""
+    with ReplicatedDict(tmp_path / "running") as d:
+        use_the_journal(d)
+        with standing_still(d):
+            image(tmp_path / "running", tmp_path / "crashed")
+    with (
+        mock.patch.object(log, "load_log", wraps=log.load_log) as load_log,
+        mock.patch.object(journal.RowJournal, "load", autospec=True, side_effect=journal.RowJournal.load) as load,
+        ReplicatedDict(tmp_path / "crashed") as d,
+    ):
+        assert d["k/5"] == bytes(500)
+        assert load_log.call_count == load.call_count == 1
 
 
 def use_the_journal(d):

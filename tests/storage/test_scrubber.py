@@ -17,6 +17,7 @@ from replidict.command.main import main
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.storage import disk_space, schema, scrubber
+from replidict.storage.directory import DIVERGED
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
 from replidict.storage.state_table import DELETE_AT_ONCE
 from tests.support.clusters import no_descriptor_left, wait_until
@@ -163,6 +164,7 @@ def test_what_is_wrong_in_the_file_is_found(
         with pytest.raises(StorageError, match=words) as raised:
             scrub.whole_pass()
         assert str(node.file) in str(raised.value) and "remove it from the cluster" in str(raised.value)
+        assert ("repairs itself" in str(raised.value)) != (tmp_path / DIVERGED).exists()
         with pytest.raises(StorageError, match=words):
             node.put("another", 1)
     with pytest.raises(StorageError, match="remove it from the cluster"):
