@@ -123,12 +123,13 @@ def members(client: Client, as_json: bool) -> None:
     """List the members and their progress.
 
     Below the table is the failure tolerance: how many more voters can be lost without stopping writes. It is
-    followed by links that are down, a second cluster if one was found, and the leader's automatic changes.
+    followed by links that are down or slow, a second cluster if one was found, and the leader's automatic changes.
     """
     node = client.request(msg.GetStatusRequest).status
     if node.waiting_for is not None:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
-    found, changes = client.request(msg.GetMembersRequest).members, node.member_changes
+    answer = client.request(msg.GetMembersRequest)
+    found, changes = answer.members, node.member_changes
     if as_json:
         print_json({
             "members": [dataclasses.asdict(member) for member in found],
@@ -158,6 +159,8 @@ def members(client: Client, as_json: bool) -> None:
         for other in member.disconnected:
             if member.address < other:
                 click.echo(f"no connection between {member.address} and {other}")
+    for address, (seconds, ago) in answer.delays.items():
+        click.echo(f"{address} or its link was slow {ago:.0f} s ago: a message went unanswered for {seconds:.1f} s")
     if node.other_cluster:
         click.echo(_other_cluster(node))
     for change in changes:

@@ -131,7 +131,7 @@ def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError
         copy.proposals.detach(submitted, inf)
         return OutcomeUnknown(
             f"the end of this job was not confirmed within {rounded(seconds)} s. It will be recorded after this "
-            f"process's earlier writes, if the dict stays open. It waits because {OVERLOADED}"
+            f"process's earlier writes, if the dict stays open. It waits because {copy.proposals.why_behind()}"
         )
     if copy.proposals.give_up(submitted):
         if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:

@@ -136,7 +136,7 @@ class DictCopy(ABC):
         self.machine, self.consensus, self.clock = machine, consensus, consensus.clock
         self.history = History(machine, options.history_entries, options.history_bytes)
         self.statistics = Statistics(consensus.clock)
-        self.proposals = Proposals(consensus, options, wake, level, self.statistics)
+        self.proposals = Proposals(consensus, options, wake, level, self.statistics, self.slow_link)
         self.reads = Reads(consensus, machine.coordination, wake)
         self.gil = gil = GilMonitor(options.switch_interval)
         self.leases = HeldLeases(consensus, machine, self.proposals, lambda: gil.wait)

@@ -94,8 +94,6 @@ OVERLOADED = (
 )
 """The reason in the errors of a process that is behind."""
 
-SHED = f"this write was not sent, so it is not applied and never will be, because {OVERLOADED}"
-
 JOB_ENDINGS = (cmd.FinishJob, cmd.GiveBackJob)
 """The operations that only end an attempt at a job (rule 10)."""
 
@@ -206,10 +204,16 @@ class Proposals:
     the node's thread."""
 
     def __init__(
-        self, consensus: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
+        self,
+        consensus: Consensus,
+        options: Options,
+        wake: Callable[[], None],
+        level: Level,
+        statistics: Statistics,
+        slow_link: Callable[[], str | None],
     ) -> None:
         self._consensus, self._options, self._wake = consensus, options, wake
-        self._level, self._statistics = level, statistics
+        self._level, self._statistics, self._slow_link = level, statistics, slow_link
         self._queue: deque[Write] = deque()
         self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
         self._leaving = count()
@@ -334,6 +338,10 @@ class Proposals:
         """Whether the cluster is confirming this process's writes, but not as fast as they are made."""
         return self._consensus.clock() < self._congestion.behind_until and self._consensus.state.leader is not None
 
+    def why_behind(self) -> str:
+        """Explain why writes are not confirmed as fast as they are made."""
+        return self._slow_link() or OVERLOADED
+
     @property
     def keeps_large_result(self) -> bool:
         """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
@@ -427,7 +435,8 @@ class Proposals:
         if _ends_job(write.operation):
             write.timeout = inf
             return False
-        self._refuse([write], NotCommitted(SHED))
+        why = f"this write was not sent, so it is not applied and never will be, because {self.why_behind()}"
+        self._refuse([write], NotCommitted(why))
         return True
 
     def _expire_detached(self) -> None:

@@ -213,6 +213,10 @@ class ClusterAdmin:
 
     def members(self) -> tuple[Member, ...]:
         """Return all members, sorted by address, with what the leader reports about them."""
+        return self.members_and_delays()[0]
+
+    def members_and_delays(self) -> tuple[tuple[Member, ...], dict[str, tuple[float, float]]]:
+        """Return the members, and the `MembersReply.delays` by address."""
         engine = self._node.engine
         within = REPORT_WITHIN * engine.state.options.election_timeout
         reply: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
@@ -244,7 +248,8 @@ class ClusterAdmin:
                 round_trip=None if reply is None else reply.round_trips.get(address),
             )
 
-        return tuple(member(address) for address in sorted(known.all, key=shown.__getitem__))
+        names, delays = sorted(known.all, key=shown.__getitem__), {} if reply is None else reply.delays
+        return tuple(map(member, names)), {shown[name]: delays[name] for name in names if name in delays}
 
     def _ask(self, ask: Callable[[Callable[[Answered], None]], None], deadline: float) -> Answered | None:
         """Run `ask` in the node's thread, and wait for the answer. `ask` receives a callback and must call it with the

@@ -100,6 +100,8 @@ class MembersAnswer(_Answer, frozen=True, tag=8):
     """The members of the cluster."""
 
     members: list[Member]
+    delays: dict[str, tuple[float, float]] = {}
+    """As in `MembersReply`, but by address. Releases before 0.7.0 don't report them."""
 
 
 class JoinedAnswer(_Answer, frozen=True, tag=9):

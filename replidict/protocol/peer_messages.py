@@ -332,6 +332,8 @@ class MembersReply(_Message, frozen=True, tag=19):
     """For each member, the members to which it has no connection."""
     round_trips: Annotated[dict[Name, Seconds], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """The leader's recent round trip to each member, where it is known."""
+    delays: Annotated[dict[Name, tuple[Seconds, Seconds]], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
+    """For each member that has lately been slow, the leader's longest wait for it, and the seconds since then."""
 
 
 class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -207,7 +207,9 @@ class Reconfiguration:
         progress[state.address] = (state.log.durable_index, 0.0)
         if digest is not None:
             digests[state.address] = digest
-        return MembersReply(state.term, request_id, progress, digests, self._links.down(), state.round_trips())
+        return MembersReply(
+            state.term, request_id, progress, digests, self._links.down(), state.round_trips(), state.delays()
+        )
 
     def _make(self, change: Change, answer: Answer) -> None:
         state = self._state

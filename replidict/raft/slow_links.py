@@ -14,6 +14,8 @@ Rules:
    row. A trial writes nothing to disk, so the voter's slowest recent commit is added to its time.
 4. Trials add to the load, so the pause between them doubles while the slowdown lasts.
 5. The leader also times a few messages per second to each member, and logs a member that keeps answering late.
+6. A bad link looks fine once the programs have moved away from it. So the leader remembers a member that has been much
+   later than another, for `replidict members`.
 """
 
 from __future__ import annotations
@@ -32,6 +34,9 @@ CALM = 1.5  # seconds
 
 LASTING = 2.0
 """For how many seconds answers must be late before the leader hands over, or logs a warning."""
+
+NOTABLE = 1.0
+"""The same for rule 6. It is shorter, because a connection that has stalled is closed before `LASTING` is over."""
 
 FASTER, REPEATS = 4, 3
 
@@ -94,7 +99,7 @@ class SlowLinks:
         return trips[peer.address] > FASTER * min(trips.values())
 
     def _watch(self, peer: Peer, now: float) -> None:
-        """Have the next message to a peer timed, and warn once if it keeps answering late (rule 5)."""
+        """Have the next message to a peer timed, and report it if it keeps answering late (rules 5 and 6)."""
         trip = peer.round_trip
         trip.is_wanted = trip.round == inf
         seconds = trip.seconds(now)
@@ -104,8 +109,11 @@ class SlowLinks:
             return
         trip.late_at = now
         if trip.late_since is None:
-            trip.late_since, trip.is_logged = now, False
-        elif now >= trip.late_since + LASTING and not trip.is_logged:
+            trip.late_since, trip.longest, trip.is_logged = now, 0.0, False
+        trip.longest = max(trip.longest, seconds)
+        if now >= trip.late_since + NOTABLE and self.is_late(peer):
+            peer.delay, peer.delayed_at = trip.longest, now
+        if now >= trip.late_since + LASTING and not trip.is_logged:
             trip.is_logged = True
             text = f"{peer.address} takes {seconds:.2f} s to answer: the link to it is slow, or either end is busy"
             self._state.warn(f"the link to {peer.address}", text)

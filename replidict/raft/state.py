@@ -34,6 +34,9 @@ from replidict.version import Release
 # What the leader knows about each peer: how far the peer's log matches the leader's, and which messages are in flight
 # (etcd calls this "progress").
 
+DELAYS_KEPT = 3600.0
+"""For how many seconds the leader reports that a peer has been slow."""
+
 
 class Health(NamedTuple):
     """How a member has been doing, as far as this node has seen (see `raft.votes`)."""
@@ -54,6 +57,7 @@ class RoundTrip:
         self._last: float | None = None
         self.late_since: float | None = None
         self.late_at = -inf
+        self.longest = 0.0  # since `late_since`
         self.is_logged = False
 
     def start(self, number: int, now: float) -> None:
@@ -91,6 +95,7 @@ class Peer:
         self.silence = 0.0  # for how many seconds the peer has been silent; written by `Autopilot`
         self.stored = 0  # the last committed entry that is known to be on its disk; written by `Addresses`
         self.health = Health()  # written by `Autopilot`
+        self.delay, self.delayed_at = 0.0, -inf  # its last spell of late answers; written by `SlowLinks`
         self.zone, self.closing = "", False  # as last reported, even if that connection has ended
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
@@ -475,6 +480,11 @@ class RaftState:
         """Return the leader's recent round trip to each peer, in seconds. Other nodes have none. Thread-safe."""
         now, peers = self.clock(), self.peers.copy()
         return {name: seconds for name, peer in peers.items() if (seconds := peer.round_trip.seconds(now)) is not None}
+
+    def delays(self) -> dict[str, tuple[float, float]]:
+        """Return, for each peer that has lately been slow, the longest wait for it and the seconds since then."""
+        now, peers = self.clock(), self.peers.items()
+        return {name: (peer.delay, ago) for name, peer in peers if (ago := now - peer.delayed_at) < DELAYS_KEPT}
 
     def has_room(self, size: int = 0) -> bool:
         """Whether the cluster can store `size` more bytes of values: a majority of the voters must have room on disk.

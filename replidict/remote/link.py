@@ -94,6 +94,8 @@ class NodeLink(ABC):
         self.cluster_id = self.node_id = ""
         """The ids of the node's cluster and of the node, if they are known before its first status report."""
         self.connection: FrameConnection | None = None
+        self.updates = 0
+        """How many whole updates a partial copy has received. Each answer to a query comes in one."""
         self.accepted = False
         """Whether the node has accepted this process on this connection."""
         self.node_level = LEVEL
@@ -272,8 +274,8 @@ class NodeLink(ABC):
         if message.route is not None and self._unverified:
             self.ask(lambda index: None)
 
-    def on_part(self, size: int) -> None:  # noqa: B027
-        """Note that `size` bytes of a scan or an update have arrived, which would start over on another connection."""
+    def on_part(self, query: int | None) -> None:  # noqa: B027
+        """Note that a part has arrived: of the answer to the query with this number, or else of an update."""
 
     @property
     def known_status(self) -> Status:
@@ -324,6 +326,10 @@ class NodeLink(ABC):
     def has_wrong_credentials(self) -> bool:
         """Whether waiting for a node is pointless, because of the secret or the certificates."""
         return False
+
+    def lag(self) -> float | None:
+        """Return by how many seconds this process trails the leader, if a link on the way is known to be slow."""
+        return None
 
     def slowness(self) -> str | None:
         """Describe the link for an error message, if it is slow. Thread-safe."""

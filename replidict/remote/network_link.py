@@ -38,7 +38,7 @@ from replidict.protocol.member_names import is_placeholder
 from replidict.remote.link import NodeLink, decoded
 from replidict.remote.node_health import NodeHealth
 from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
-from replidict.remote.overdue import PART_BYTES, PATIENCE, PROMPT, Overdue
+from replidict.remote.overdue import PATIENCE, PROMPT, Overdue
 from replidict.remote.side_connection import SideConnection
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.status import Status
@@ -145,6 +145,10 @@ class NetworkLink(NodeLink):
         )
 
     @override
+    def lag(self) -> float | None:
+        return self._overdue.lag()
+
+    @override
     def unreachable(self, seconds: float) -> ReplidictError:
         if (denial := self.search.denial) is not None:
             return denial(f"no node has accepted this process: {self.search.reasons()}")
@@ -219,7 +223,7 @@ class NetworkLink(NodeLink):
     def _check_answers(self, connection: DialedConnection, now: float) -> None:
         """Leave the node if its answers are overdue, and otherwise send the next ping."""
         overdue = self._overdue
-        overdue.observe(connection, self.copy.proposals.in_flight(), self.last_applied, now)
+        overdue.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates, now)
         self._heard_at = max(self._heard_at, overdue.uploaded_at)
         if self.copy.is_receiving_state or not self.copy.is_readable:
             overdue.excuse(now)
@@ -363,9 +367,8 @@ class NetworkLink(NodeLink):
                 self.copy.on_message(message)
 
     @override
-    def on_part(self, size: int) -> None:
-        if size >= PART_BYTES:
-            self._overdue.excuse(self.clock())
+    def on_part(self, query: int | None) -> None:
+        self._overdue.on_part(("update", self.updates) if query is None else query, self.clock())
 
     def _note_secret(self, address: str, is_old: bool) -> None:
         if is_old and not self._old_secret:

@@ -6,7 +6,7 @@ Rules:
 2. A write counts only while the way from the process to the leader is slow, and `SLOWER` times as slow as the way from
    the leader to its majority. Otherwise the write would wait just as long on any other node.
 3. Nothing is overdue behind a large transfer that makes progress, because a move would make it start over. Large
-   values that follow each other quickly are not one transfer: a move loses little of them.
+   values or short scans that follow each other quickly are not one transfer: a move loses little of them.
 4. Moving doesn't help if the process's own line is slow. So each move doubles the patience, until answers have been
    prompt for `WELL_AFTER` seconds, or the leader changes.
 """
@@ -14,6 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Hashable
 from math import inf
 
 from replidict.copy.proposals import SLOWEST_LINE, InFlight
@@ -28,9 +29,6 @@ LARGE_BYTES = int(PATIENCE * SLOWEST_LINE)
 
 LONG = PATIENCE / 2
 """A transfer is worth waiting for once it has taken this many seconds."""
-
-PART_BYTES = 4096
-"""Each part of a long scan or update is larger than this, however small its keys are."""
 
 
 class Overdue:
@@ -48,8 +46,10 @@ class Overdue:
         self._counts_from = now
         self._staleness = 0.0  # the age of the node's copy, as of when its last answer arrived
         self._leader_age = 0.0
-        self._delivered = self._applied = 0
-        self._upload_began = self._download_began = now  # when the oldest write, and the copy, last changed
+        self._delivered = self._received = 0
+        self._upload_began = self._download_began = now  # when the oldest write, and `received`, last changed
+        self._arrived_at = now  # of the last pong or part
+        self._transfers: dict[Hashable, tuple[float, float]] = {}  # when each began, and when its last part arrived
         self.is_uploading = False
         """Whether a large write is in flight."""
         self.uploaded_at = -inf
@@ -65,7 +65,15 @@ class Overdue:
     def _is_on_the_links(self) -> bool:
         """Whether a link may be what delays the writes (rule 2)."""
         unanswered_for = self._pings[-1] - self._pings[0] if self._pings else 0.0
-        return max(self._staleness, unanswered_for) > max(PROMPT, SLOWER * self._leader_age)
+        return self._is_slow(max(self._staleness, unanswered_for))
+
+    def _is_slow(self, seconds: float) -> bool:
+        return seconds > max(PROMPT, SLOWER * self._leader_age)
+
+    def lag(self) -> float | None:
+        """Return how old the leader's news was in the last pong, if a link is to blame (rule 2). Thread-safe."""
+        seconds = self._staleness
+        return seconds if self._is_slow(seconds) and seconds < inf else None
 
     def ping_wait(self, now: float) -> float:
         """Return the age of the oldest unanswered ping, or 0. Thread-safe."""
@@ -81,20 +89,29 @@ class Overdue:
         while self._pings and self._pings[0] <= pong.echo:
             self._pings.popleft()
         self._ping_since = self._pings[0] if self._pings else inf
+        self._arrived_at = now
         self._staleness, self._leader_age = now - pong.echo + pong.age, pong.leader_age
         if now - pong.echo > PROMPT or self._is_on_the_links:
             self._late_at = now
         elif now >= self._late_at + WELL_AFTER:
             self.patience = PATIENCE
 
-    def observe(self, connection: DialedConnection, writes: InFlight | None, applied: int, now: float) -> None:
-        """Look at what is on its way. `applied` is the copy's index. Call this with each ping, and before acting on
-        `due`."""
+    def on_part(self, transfer: Hashable, now: float) -> None:
+        """Note that a part of a scan or an update has arrived (rule 3)."""
+        began, _ = self._transfers.get(transfer, (self._arrived_at, now))
+        self._transfers[transfer], self._arrived_at = (began, now), now
+        if now >= began + LONG:
+            self.excuse(now)
+
+    def observe(self, connection: DialedConnection, writes: InFlight | None, received: int, now: float) -> None:
+        """Look at what is on its way. `received` grows with each whole entry or update. Call this with each ping, and
+        before acting on `due`."""
+        self._transfers = {each: times for each, times in self._transfers.items() if now < times[1] + self.patience}
         since, size = writes or (inf, 0)
         if since != self._write_since:
             self._write_since, self._upload_began = since, now
-        if applied != self._applied:
-            self._applied, self._download_began = applied, now
+        if received != self._received:
+            self._received, self._download_began = received, now
         self.is_uploading = size >= LARGE_BYTES
         if self.is_uploading and self._upload_advances(connection, size, now) and now >= self._upload_began + LONG:
             self.excuse(now)

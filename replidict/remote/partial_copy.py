@@ -272,19 +272,21 @@ class PartialCopy(RemoteCopy):
         if isinstance(message, msg.Effects):
             effects = decoded(fx.decode_effects, message.effects)
             if len(effects) == 2 and self._take_lone_answer(*effects):
+                self.link.updates += 1
                 return
             self._needs_full_step = True
             for effect in effects:
                 if type(effect) is fx.Page:
                     self.reads.on_page(effect)
-                    self.link.on_part(len(message.effects))
+                    self.link.on_part(effect.number)
                 elif type(effect) is fx.Progress:
+                    self.link.updates += 1
                     update, self._update = self._update, []
                     self._apply_update(update, effect)
                 else:
                     self._update.append(effect)
             if self._update:
-                self.link.on_part(len(message.effects))
+                self.link.on_part(None)
             return
         self._needs_full_step = True
         if isinstance(message, msg.Granted):

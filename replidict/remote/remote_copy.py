@@ -137,9 +137,17 @@ class RemoteCopy(DictCopy):
             return slowness
         report, leader = link.last_status, link.leader
         # Without a route, the report may be from the previous node.
-        if report is None or leader is None or link.route() is None or report.status.is_leader or self.stuck:
+        if report is None or leader is None or link.route() is None or self.stuck:
             return None
-        return blame_link_to_leader(f"the node {link.address}", leader, report.at - report.fresh_as_of, self._options)
+        node, behind = f"the node {link.address}", report.at - report.fresh_as_of
+        if not report.status.is_leader and (why := blame_link_to_leader(node, leader, behind, self._options)):
+            return why
+        if (lag := link.lag()) is None:
+            return None
+        return (
+            f"this process is {lag:.1f} s behind the cluster. The link to {node}, or from it to the leader, is slow or "
+            "loses packets, or that node is overloaded"
+        )
 
     @override
     def round_trips(self) -> dict[str, float]:

@@ -640,8 +640,9 @@ class RequestHandler:
     # -- the cluster --------------------------------------------------------------------------------------------------
 
     def _members(self, request: msg.GetMembersRequest, call: _Call) -> Answer:
-        members = self._cluster.members()
-        return msg.MembersAnswer(request.id, list(members if call.token is None else map(without_digest, members)))
+        members, delays = self._cluster.members_and_delays()
+        shown = members if call.token is None else map(without_digest, members)
+        return msg.MembersAnswer(request.id, list(shown), delays)
 
     def _add_peer(self, request: msg.AddPeerRequest, call: _Call) -> None:
         self._cluster.change(AddMember(member_of(request.address), request.voter), call.left)

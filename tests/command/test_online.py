@@ -39,6 +39,7 @@ from replidict.machine.codec import literal
 from replidict.node.backups import ROOM
 from replidict.options import MiB
 from replidict.protocol.client_messages import GetStatusRequest
+from replidict.raft.state import RaftState
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport import admission
 from tests.support.clusters import (
@@ -350,6 +351,18 @@ def test_locks(nodes: list[Dict]) -> None:
     assert run(nodes[0], "break-lock", "two\nlines", str(lock.held.token + 1)).exit_code == 1
     out(nodes[0], "break-lock", "two\nlines", str(lock.held.token))
     assert lock.held.lost.wait(60)
+
+
+def test_members_names_a_link_that_was_slow(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any node can be asked, although only the leader knows."""
+    monkeypatch.setattr(RaftState, "delays", lambda state: dict.fromkeys(state.peers, (1.5, 20.0)))
+
+    def is_named() -> bool:
+        follower = next(node for node in nodes if not node.status().is_leader)
+        line = f"{follower.status().address} or its link was slow 20 s ago: a message went unanswered for 1.5 s"
+        return line in out(follower, "members")
+
+    wait_until(is_named, "the follower is named")
 
 
 def test_a_node_removes_itself(tmp_path: Path) -> None:

@@ -6,11 +6,16 @@ from types import SimpleNamespace
 import pytest
 
 from replidict.copy.calls import given_up
-from replidict.copy.proposals import InFlight
+from replidict.copy.proposals import InFlight, Write
+from replidict.copy.queries import Find, Pairs
+from replidict.copy.reads import QueryRead
 from replidict.errors import ReplidictError
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode, encode_key
 from replidict.options import Options
 from replidict.protocol.copy_messages import Pong
 from replidict.protocol.peer_messages import Propose
+from replidict.raft import state
 from replidict.remote import node_search
 from replidict.remote.overdue import PATIENCE, Overdue
 from replidict.server import connected_processes
@@ -18,6 +23,7 @@ from tests.simulator.connected import both_ways, connected, wait
 from tests.simulator.connected_scenarios import put_through, started
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
+from tests.simulator.slow_link_scenarios import Programs
 
 pytestmark = pytest.mark.simulated
 
@@ -39,6 +45,78 @@ def test_the_round_trip_follows_the_link(cluster):
     far.crash()
     wait(cluster, 1.0)
     assert leader.node.round_trips().keys() == trips.keys()
+
+
+@pytest.mark.parametrize(("fault", "limit"), [("bandwidth", 4000), ("mtu", 1400)])
+def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):
+    """Heartbeats cross it promptly, so the round trip no longer shows it."""
+    programs = Programs(cluster)
+    leader, follower = programs.first, programs.follower
+    getattr(cluster.network, fault)[follower.address, leader.address] = limit
+    programs.write(8)
+    assert leader.node.round_trips()[follower.address] < 0.2
+    ((address, (seconds, ago)),) = leader.node.engine.state.delays().items()
+    assert address == follower.address and seconds > 0.2 and 0 < ago < 13
+    monkeypatch.setattr(state, "DELAYS_KEPT", ago / 2)
+    assert not leader.node.engine.state.delays()
+
+
+def test_no_link_is_singled_out_if_all_members_are_far_apart(cluster):
+    """Their round trips show that."""
+    _, leader, _ = started(cluster)
+    cluster.network.delay = 0.12, 0.13
+    wait(cluster, 5.0)
+    assert min(leader.node.round_trips().values()) > 0.2 and not leader.node.engine.state.delays()
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_dropped_write_names_the_slow_link(cluster, is_own):
+    """It doesn't blame the cluster, which has capacity to spare."""
+    programs = Programs(cluster, size=40_000)
+    program, node = programs.of_follower, programs.follower.address
+    cluster.network.bandwidth[(program.name, node) if is_own else (node, programs.first.address)] = 70_000
+    writes = []
+    for _ in range(24):
+        writes.append(programs.submit(program))
+        wait(cluster, 0.25)
+    errors = [str(write.error) for write in writes if write.error]
+    assert errors and all(node in error and "the cluster is overloaded" not in error for error in errors)
+
+
+def with_keys(cluster, count, size):
+    """Return the leader of a cluster that has such keys, and a program without a copy on a follower."""
+    listeners, leader, follower = started(cluster)
+    items = [(encode_key(f"k{number}"), encode(f"{number}|".ljust(size))) for number in range(count)]
+    leader.node.proposals.submit(Write(cmd.Update(items), 100, lambda: None))
+    wait(cluster, 1.0)
+    return leader, connected(listeners, follower.address, copy=())
+
+
+@pytest.mark.parametrize("query", [Pairs(None), Find([encode_key("k0")])], ids=["scan", "get"])
+def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
+    """One answer is always arriving, but they come later and later."""
+    _, program = with_keys(cluster, 1, 40_000)
+    node = program.link.address
+    cluster.network.bandwidth[node, program.name] = 60_000
+    for _ in range(32):
+        program.copy.reads.submit(QueryRead(lambda: None, query, linearizable=False))
+        wait(cluster, 0.25)
+    assert program.link.address != node
+
+
+@pytest.mark.parametrize(("count", "size"), [(3, 400_000), (4000, 10)])
+def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
+    """The program's own line is slow, and the dict changes meanwhile."""
+    leader, program = with_keys(cluster, count, size)
+    connection = program.link.connection
+    cluster.network.bandwidth |= {(address, program.name): count * (size + 20) / 6 for address in cluster.machines}
+    scans = [QueryRead(lambda: None, Pairs(None), linearizable=False) for _ in range(2)]
+    for scan in scans:
+        program.copy.reads.submit(scan)
+    for number in range(40):
+        put(leader, number, "x")
+        wait(cluster, 0.5)
+    assert all(scan.answered for scan in scans) and program.link.connection is connection
 
 
 def test_a_timeout_names_the_slow_link_to_the_leader(cluster):

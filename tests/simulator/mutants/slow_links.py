@@ -55,7 +55,7 @@ def large_transfers_get_time() -> Replacements:
 @mutant("overdue 3", scenario=scenarios.many_small_keys_cross_a_slow_line)
 def a_transfer_may_have_many_parts() -> Replacements:
     """A long scan starts over on the next node."""
-    yield NetworkLink, "on_part", lambda self, size: None
+    yield NetworkLink, "on_part", lambda self, query: None
 
 
 @mutant("overdue 3", scenario=scenarios.large_values_queue_up_for_a_program)
