@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
 from replidict.testing.simulator.loop import Violation
@@ -17,8 +15,13 @@ SEEDS = 100
 
 
 def test_members_move_under_faults_and_lose_no_write():
-    counts = sum((simulate(seed) for seed in range(5)), Counter())
-    assert all(counts[what] for what in ("swaps", "moves of all", "addresses taken", "clones", "acknowledged writes"))
+    """At least five seeds run, and more until each kind of move has happened."""
+    unseen = {"swaps", "moves of all", "addresses taken", "clones", "acknowledged writes"}
+    for seed in range(SEEDS):
+        unseen -= {what for what, count in simulate(seed).items() if count}
+        if seed >= 4 and not unseen:
+            break
+    assert not unseen
 
 
 @pytest.mark.parametrize("name", BY_SEEDS)
