@@ -318,6 +318,8 @@ def made_up(kind, chance, name=""):
             return chance.choice(kind.values)
         case inspect.ListType():
             return [made_up(kind.item_type, chance) for _ in range(chance.randrange(3))]
+        case inspect.TupleType():
+            return tuple(made_up(each, chance) for each in kind.item_types)
         case inspect.DictType():
             return {}
         case inspect.StructType():
