@@ -10,6 +10,7 @@ Rules:
 2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
    slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
+   A large commit may take longer in proportion, because an overloaded leader writes more at once than its followers.
 4. A node that has handed over, except for a priority, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
@@ -55,6 +56,9 @@ FORGET_AFTER = 600.0
 
 COMMITS = 7
 """The wait for the disk is the median of this many commits."""
+
+SMALL_COMMIT = 256 * 1024
+"""Up to this many bytes, the time of a commit hardly depends on its size (rule 3)."""
 
 GIL_WAITS = 3
 """About how often a node has to get the GIL back during one write."""
@@ -262,12 +266,13 @@ class Handover:
             )
 
     def _why_slow(self, other: Fitness, steady_at: float) -> str | None:
-        """Return what makes this node slower than another, or None if only old commits say so (rule 3)."""
+        """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
         gil_wait, disk_wait = self._gil_wait(), self.disk_wait
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if disk_wait <= GIL_WAITS * gil_wait:
             return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
-        if self._last_commit_at >= steady_at and is_clearly_slower(self._commit_times[-1], other.delay):
+        latest = self._commit_times[-1] / max(self._state.store.last_commit_bytes / SMALL_COMMIT, 1)
+        if self._last_commit_at >= steady_at and is_clearly_slower(latest, other.delay):
             return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.0f} ms to sync a write"
         return None
 

@@ -147,7 +147,10 @@ class SlowLinks:
         def report(passed: bool) -> None:
             self._outbox.answer(peer, connection, LinksTried(self._state.term, request.request_id, passed))
 
-        self._try(request, REPEATS, report)
+        if request.within > self._slowest_commit():
+            self._try(request, REPEATS, report)
+        else:  # it can't pass, and would only add to the load
+            report(False)
 
     def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
         state = self._state

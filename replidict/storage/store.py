@@ -92,6 +92,8 @@ class Store:
         """Whether the last compaction would have deleted more entries without `kept_after`."""
         self.on_compact: Callable[[], None] = lambda: None
         """Called whenever the store looks for log entries to delete."""
+        self.last_commit_bytes = 0
+        """The size of the log entries that the latest `commit` has written."""
         self._preloaded: LoadedState | None = None
         self._db = connection
         self._mark = mark
@@ -339,8 +341,9 @@ class Store:
             if explicit:
                 db.execute("COMMIT")
             self.commits += 1
+            self.last_commit_bytes = self.log.appended_bytes
             # The entries are written twice: to the log, and later to the state table.
-            size = COMMIT_BYTES + 2 * self.log.appended_bytes
+            size = COMMIT_BYTES + 2 * self.last_commit_bytes
             self.space.unmeasured -= size
             self._wal_due_in -= size
             if explicit or self._wal_due_in < 0:

@@ -95,6 +95,18 @@ def test_a_short_hiccup_moves_nothing():
         assert term(cluster) == before
 
 
+@pytest.mark.parametrize(("slowness", "stays"), [(12, True), (100, False)])
+def test_a_large_commit_may_take_longer_in_proportion(slowness, stays):
+    """An overloaded leader writes more at once than its followers, and so would its successor."""
+    with started() as (cluster, _):
+        first = a_leader(cluster)
+        first.slowness = slowness
+        for _ in range(12):
+            put(first, next(NUMBERS), "x" * 2**20)
+            cluster.loop.run_until(cluster.loop.now + 0.9)
+        assert (leader(cluster) is first) == stays
+
+
 def test_equally_slow_members_stay():
     """Ten minutes in which all programs are busy cause no transfer."""
     with started() as (cluster, machines):
