@@ -405,7 +405,7 @@ def _print_consequences(found: Survivors) -> None:
     if missing:
         click.echo("Never start the missing nodes again with their old data, and don't let a supervisor do it. While")
         click.echo("the new first node runs, it stops those it can reach. A majority of the rest could continue as")
-        click.echo("the old cluster alongside the new one. Wipe them first.")
+        click.echo("the old cluster alongside the new one. Move their directories away first.")
 
 
 # -- backup -----------------------------------------------------------------------------------------------------------

@@ -148,6 +148,12 @@ def serve(
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):
                 entering = {"join": join}
+            elif join is not None:
+                logger.warning(
+                    "%s: --join is this node's own address, so it can't repair itself if its files get damaged. Give "
+                    "the address of another member",
+                    name,
+                )
     elif not for_new_node:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
     try:

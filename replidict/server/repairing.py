@@ -73,7 +73,8 @@ class Repairer:
             raise RepairRefusedError("it was opened with Options(repair=False). Leave that out to allow a repair")
         if self._security is None or not (self._given or self._source):
             raise RepairRefusedError(
-                "it was opened without peers=, join= or discover=. If it has other members, name one with join="
+                "it was opened without peers=, join= or discover=, or they name only this node. If it has other "
+                "members, name one with join="
             )
         return self._security
 

@@ -90,6 +90,16 @@ def test_the_exercise(tmp_path: Path) -> None:
         assert len({state["cluster_id"] for state in states}) == 1 and len({state["node_id"] for state in states}) == 3
 
 
+def test_a_member_that_joins_itself_is_warned_before_it_needs_a_repair(tmp_path: Path) -> None:
+    """One member is in this position whenever all machines have the same `--join`."""
+    with solo(tmp_path) as (founder, raft, _):
+        assert founder.end(signal.SIGTERM) == 0
+    node = Serve(tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{ports(1)[0]}", f"--join=localhost:{raft}")
+    with all_closed([node]):
+        node.start()
+        assert re.search("WARNING.*own address.*repair itself.*another member", node.log)
+
+
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
     """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
     with three(tmp_path) as (nodes, urls):
