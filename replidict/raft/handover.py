@@ -11,6 +11,7 @@ Rules:
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
    slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
    A large commit may take longer in proportion, because an overloaded leader writes more at once than its followers.
+   That doesn't apply to a leader that spends most of its time in commits: they are large because its disk is slow.
 4. A node that has handed over, except for a priority, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
@@ -27,7 +28,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping
 from enum import Enum
-from math import inf
+from math import exp, inf
 
 import msgspec
 
@@ -59,6 +60,10 @@ COMMITS = 7
 
 SMALL_COMMIT = 256 * 1024
 """Up to this many bytes, the time of a commit hardly depends on its size (rule 3)."""
+
+DISK_BOUND = 0.75
+"""A node that spends more than this share of its time in commits is limited by its disk (rule 3). The leader in
+`benchmarks.overload`, which is limited by its processor, spends up to half."""
 
 GIL_WAITS = 3
 """About how often a node has to get the GIL back during one write."""
@@ -140,6 +145,7 @@ class Handover:
         self._slow_links, self.priority, self._gil_wait = slow_links, priority, gil_wait
         self._commit_times = deque([0.0] * COMMITS, COMMITS)
         self._last_commit_at = -inf
+        self._disk_share = 0.0  # the share of time spent in commits, as a moving average over `STEADY` seconds
         self._closing = False
         self._check_at = self._retry_at = self._rest_until = -inf
         self._handovers = 0  # how many recent handovers this node knew of when it last handed over, with its own
@@ -152,8 +158,10 @@ class Handover:
 
     def note_commit(self, seconds: float) -> None:
         """Record how long a commit to this node's disk took."""
+        now = self._state.clock()
         self._commit_times.append(seconds)
-        self._last_commit_at = self._state.clock()
+        self._disk_share = self._disk_share * exp((self._last_commit_at - now) / STEADY) + seconds / STEADY
+        self._last_commit_at = now
 
     @property
     def disk_wait(self) -> float:
@@ -271,7 +279,9 @@ class Handover:
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if disk_wait <= GIL_WAITS * gil_wait:
             return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
-        latest = self._commit_times[-1] / max(self._state.store.last_commit_bytes / SMALL_COMMIT, 1)
+        latest = self._commit_times[-1]
+        if self._disk_share <= DISK_BOUND:
+            latest /= max(self._state.store.last_commit_bytes / SMALL_COMMIT, 1)
         if self._last_commit_at >= steady_at and is_clearly_slower(latest, other.delay):
             return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.0f} ms to sync a write"
         return None

@@ -107,6 +107,21 @@ def test_a_large_commit_may_take_longer_in_proportion(slowness, stays):
         assert (leader(cluster) is first) == stays
 
 
+def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
+    """Under a steady load, a disk that takes ten times as long also has ten times as much to write in each commit."""
+    with started() as (cluster, machines), caplog.at_level("WARNING", "replidict"):
+        first = a_leader(cluster)
+        for machine in others(machines, first):
+            machine.slowness = 20
+        end = cluster.loop.now + 7
+        while leader(cluster) is first and cluster.loop.now < end:
+            first.next_hang = 0.2  # unlike `slowness`, this delays each commit equally
+            put(first, next(NUMBERS), "x" * 200_000)
+            cluster.loop.run_until(cluster.loop.now + 0.02)
+        assert a_leader(cluster) is not first
+    assert "its disk takes" in caplog.text
+
+
 def test_equally_slow_members_stay():
     """Ten minutes in which all programs are busy cause no transfer."""
     with started() as (cluster, machines):
