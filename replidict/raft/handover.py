@@ -281,7 +281,10 @@ class Handover:
             return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
         latest = self._commit_times[-1]
         if self._disk_share <= DISK_BOUND:
-            latest /= max(self._state.store.last_commit_bytes / SMALL_COMMIT, 1)
+            store = self._state.store
+            # A follower may write the same entries in several commits, but never splits an entry.
+            parts = min(store.last_commit_bytes / SMALL_COMMIT, store.last_commit_entries)
+            latest /= max(parts, 1)
         if self._last_commit_at >= steady_at and is_clearly_slower(latest, other.delay):
             return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.0f} ms to sync a write"
         return None

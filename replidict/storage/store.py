@@ -92,8 +92,10 @@ class Store:
         """Whether the last compaction would have deleted more entries without `kept_after`."""
         self.on_compact: Callable[[], None] = lambda: None
         """Called whenever the store looks for log entries to delete."""
+        self.last_commit_entries = 0
+        """How many log entries the latest `commit` has written."""
         self.last_commit_bytes = 0
-        """The size of the log entries that the latest `commit` has written."""
+        """The size of those entries."""
         self._preloaded: LoadedState | None = None
         self._db = connection
         self._mark = mark
@@ -341,6 +343,7 @@ class Store:
             if explicit:
                 db.execute("COMMIT")
             self.commits += 1
+            self.last_commit_entries = len(self.log.appended)
             self.last_commit_bytes = self.log.appended_bytes
             # The entries are written twice: to the log, and later to the state table.
             size = COMMIT_BYTES + 2 * self.last_commit_bytes

@@ -95,14 +95,16 @@ def test_a_short_hiccup_moves_nothing():
         assert term(cluster) == before
 
 
-@pytest.mark.parametrize(("slowness", "stays"), [(12, True), (100, False)])
-def test_a_large_commit_may_take_longer_in_proportion(slowness, stays):
-    """An overloaded leader writes more at once than its followers, and so would its successor."""
-    with started() as (cluster, _):
+@pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
+def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
+    """An overloaded leader writes more at once than its followers, and so would its successor. A single write is
+    equally large on all members."""
+    with started([1] * 5) as (cluster, machines):
         first = a_leader(cluster)
         first.slowness = slowness
         for _ in range(12):
-            put(first, next(NUMBERS), "x" * 2**20)
+            for machine in others(machines, first)[:writers]:
+                put(machine, next(NUMBERS), "x" * (2**20 // writers))
             cluster.loop.run_until(cluster.loop.now + 0.9)
         assert (leader(cluster) is first) == stays
 
