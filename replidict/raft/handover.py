@@ -10,8 +10,8 @@ Rules:
 2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
    slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
-   A large commit may take longer in proportion, because an overloaded leader writes more at once than its followers.
-   That doesn't apply to a leader that spends most of its time in commits: they are large because its disk is slow.
+   A large commit of several entries may take longer in proportion, because an overloaded leader writes more at once
+   than its followers. That doesn't apply to a leader that is `DISK_BOUND`: its slow disk makes its commits large.
 4. A node that has handed over, except for a priority, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
