@@ -50,7 +50,9 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     if found.publish:
         if found.quick or found.json or found.markdown or found.picture:
             parser.error("--publish can't be combined with --quick, --json, --markdown or --picture")
-        found.json, found.markdown, found.picture = page.RESULTS, page.PAGE, page.PICTURE
+        found.json = page.RESULTS
+        found.markdown = page.PAGE
+        found.picture = page.PICTURE
     if found.render and (found.names or not (found.json and found.json.is_file())):
         parser.error("--render takes no names, and needs --publish or the --json of an earlier run")
     for name in ("json", "markdown", "picture"):

@@ -34,7 +34,8 @@ def anatomy(write: Callable[[str, bytes], object], key: str, seconds: float) -> 
     marks: list[float] = []  # the timestamps of the current write, in the order of the phases
 
     def mark(owner: type, name: str, phase: str) -> None:
-        original, position = getattr(owner, name), list(PHASES).index(phase)
+        original = getattr(owner, name)
+        position = list(PHASES).index(phase)
 
         def marked(*arguments: Any) -> Any:
             found = original(*arguments)
@@ -50,7 +51,8 @@ def anatomy(write: Callable[[str, bytes], object], key: str, seconds: float) -> 
     mark(Peer, "acknowledged", "answered")
     mark(Proposals, "_on_batch", "applied")
     found: dict[str, list[float]] = {name: [] for name in (*PHASES, "whole")}
-    value, end = os.urandom(100), perf_counter() + seconds
+    value = os.urandom(100)
+    end = perf_counter() + seconds
     while (start := perf_counter()) < end:
         marks.clear()
         write(key, value)

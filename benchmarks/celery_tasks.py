@@ -109,8 +109,11 @@ class Run:
     """The measurements of one system."""
 
     def __init__(self, broker: Broker, root: Path, concurrency: int) -> None:
-        self.broker, self.root, self.concurrency = broker, root, concurrency
-        self.app, self.marks = app_for(broker.url), root / "marks"
+        self.broker = broker
+        self.root = root
+        self.concurrency = concurrency
+        self.app = app_for(broker.url)
+        self.marks = root / "marks"
         self.figures: Figures = {}
 
     @contextmanager
@@ -146,7 +149,8 @@ class Run:
 
     def backlog(self, task: str, count: int, worker: Program) -> None:
         self.marks.write_bytes(b"")
-        began, queue = monotonic(), task.replace(" ", "-")
+        began = monotonic()
+        queue = task.replace(" ", "-")
         for _ in range(count):
             self.app.tasks[task].apply_async([str(self.marks)], queue=queue)
         self.figures[f"Sending from one thread, {task}: tasks/s"] = count / (monotonic() - began)
@@ -178,7 +182,8 @@ class Run:
         self.figures["Until a killed worker's task runs again: s"] = figure
 
     def chord(self, parts: int, worker: Program) -> None:
-        task, began = self.app.tasks["with results"], monotonic()
+        task = self.app.tasks["with results"]
+        began = monotonic()
         with self.costs(f"Chord of {parts:,}", parts, worker):
             chord([task.si(str(self.marks)) for _ in range(parts)])(task.si(str(self.marks))).get(900)
             self.figures[f"Chord of {parts:,}: s"] = monotonic() - began

@@ -93,7 +93,8 @@ class Jobs:
 
     def writes(self, *, threads: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
         """Write to `keys` different keys, from several threads."""
-        store, value = self._store, os.urandom(value_bytes)
+        store = self._store
+        value = os.urandom(value_bytes)
         return run_threads(lambda key: store.set(key, value), samples(threads, keys), seconds)
 
     def submits(self, *, under_way: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
@@ -105,7 +106,8 @@ class Jobs:
     def coroutines(self, *, count: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
         """Write to `keys` different keys, from `count` coroutines in one event loop."""
         store: Any = self._store  # not every system has coroutines
-        a, value = store.dict.aio, os.urandom(value_bytes)
+        a = store.dict.aio
+        value = os.urandom(value_bytes)
         few = samples(min(count, 64), keys)  # coroutines share these lists: a thousand of them would take much memory
         return run_coroutines(lambda key: a.set(key, value), [few[each % 64] for each in range(count)], seconds)
 
@@ -165,7 +167,8 @@ class Jobs:
         def write() -> dict[str, float]:
             longest = most_cpu = 0.0
             while self._is_writing:
-                start, cpu = perf_counter(), process_time()
+                start = perf_counter()
+                cpu = process_time()
                 if "users/new" in store.dict:
                     store.dict.delete("users/new", timeout=120)
                 else:
@@ -185,7 +188,8 @@ class Jobs:
     def advance(self, *, entries: int, threads: int, seconds: float) -> int:
         """Write single values from several threads until the commit index has advanced by `entries`, but for at most
         `seconds`. Returns by how much it has advanced."""
-        store, began = self._store, self._store.status()["commit_index"]
+        store = self._store
+        began = self._store.status()["commit_index"]
         reached = threading.Event()
 
         def watch() -> None:
@@ -202,7 +206,8 @@ class Jobs:
 
     def first_write(self, *, since: float, timeout: float, threads: int = 4) -> float:
         """Retry writes until one is acknowledged. Returns the seconds since the time `since`."""
-        store, done = self._store, threading.Event()
+        store = self._store
+        done = threading.Event()
         acknowledged: list[float] = []
 
         def insist() -> None:
@@ -231,7 +236,8 @@ class Jobs:
 
     def stamp(self, *, seconds: float) -> int:
         """Write the current time, over and over. Returns the number of writes."""
-        end, count = perf_counter() + seconds, 0
+        end = perf_counter() + seconds
+        count = 0
         while perf_counter() < end:
             self._store.set("stamp", repr(perf_counter()).encode())
             count += 1
@@ -274,7 +280,8 @@ class Jobs:
             for number in range(keys):
                 store.dict.submit(key_of(number % 1000), b"x" * 100)
             store.dict.set("last", b"")  # returns after all the others are applied
-            start, count = perf_counter(), 0
+            start = perf_counter()
+            count = 0
             while watch.next(0) is not None:
                 count += 1
             return count / (perf_counter() - start)
@@ -289,7 +296,8 @@ class Jobs:
         when its release began. It is held for `hold` seconds each time, so that the other process is waiting by
         then."""
         store: Any = self._store
-        lock, found = store.lock("baton"), []
+        lock = store.lock("baton")
+        found = []
         for _ in range(rounds):
             lock.acquire()
             had = perf_counter()
@@ -302,7 +310,8 @@ class Jobs:
         """Let `waiters` threads wait for a lock, then release it. Returns the mean time of a hand-over and, for
         replidict, the number of commands that it takes."""
         store: Any = self._store
-        first, waiting = store.lock("queue"), [store.lock("queue") for _ in range(waiters)]
+        first = store.lock("queue")
+        waiting = [store.lock("queue") for _ in range(waiters)]
         first.acquire()
 
         def take_turn(lock: Any) -> None:
@@ -313,7 +322,8 @@ class Jobs:
         for thread in threads:
             thread.start()
         sleep(2.0)  # until all are waiting; etcd can't tell how many are
-        began, start = store.status().get("commit_index", 0), perf_counter()
+        began = store.status().get("commit_index", 0)
+        start = perf_counter()
         first.release()
         for thread in threads:
             thread.join()
@@ -353,7 +363,8 @@ class Jobs:
     def appends(self, *, threads: int, seconds: float) -> dict[str, Any]:
         """Append to one stream from several threads."""
         store: Any = self._store
-        stream, value = store.dict.stream("stream/"), os.urandom(100)
+        stream = store.dict.stream("stream/")
+        value = os.urandom(100)
         return run_threads(lambda _: stream.append(value), samples(threads, 1), seconds)
 
     def jobs(self, *, threads: int, seconds: float, ready: int) -> dict[str, Any]:
@@ -373,7 +384,8 @@ class Jobs:
 
     def _backlog(self, ready: int) -> Any:
         store: Any = self._store
-        queue, value = store.dict.queue("jobs/"), os.urandom(100)
+        queue = store.dict.queue("jobs/")
+        value = os.urandom(100)
         with ThreadPoolExecutor(64) as pool:
             list(pool.map(queue.put, [value] * (ready - len(queue))))
         return queue
@@ -381,7 +393,8 @@ class Jobs:
     def waiting_workers(self, *, count: int) -> None:
         """Let `count` coroutines wait for jobs that never come."""
         store: Any = self._store
-        queue, waiting = store.dict.aio.queue("no jobs/"), store.dict._runner.copy.machine.coordination.queues.waiting
+        queue = store.dict.aio.queue("no jobs/")
+        waiting = store.dict._runner.copy.machine.coordination.queues.waiting
 
         async def wait() -> None:
             await asyncio.gather(*(queue.get() for _ in range(count)))
@@ -410,7 +423,8 @@ class Jobs:
 
     def paced(self, *, kind: str, per_second: float | None, seconds: float) -> dict[str, Any]:
         """Write, or read linearizably, from one thread."""
-        store, value = self._store, os.urandom(100)
+        store = self._store
+        value = os.urandom(100)
         operation = {"write": lambda: store.set(key_of(0), value), "read": lambda: store.strong_get(key_of(0))}[kind]
         return run_paced(operation, per_second, seconds)
 
@@ -436,7 +450,8 @@ class Jobs:
         """Return the throughput of the computing threads. If `undisturbed`, measure at the default switch interval."""
         if undisturbed:
             await_default_interval()
-        loops, start = self._loops, perf_counter()
+        loops = self._loops
+        start = perf_counter()
         sleep(seconds)
         return (self._loops - loops) / (perf_counter() - start)
 
@@ -493,7 +508,8 @@ def resident_bytes() -> int | None:
 
 
 def main() -> None:
-    kind, config = sys.argv[1], json.loads(sys.argv[2])
+    kind = sys.argv[1]
+    config = json.loads(sys.argv[2])
     logging.basicConfig(level=logging.CRITICAL)  # the benchmarks kill leaders on purpose
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(most_files, 65536), most_files))  # for many clients

@@ -42,7 +42,8 @@ def whole_day(count: int, size: int) -> None:
             for start in range(0, count, 1000):
                 d.update({f"key-{number}": os.urandom(size) for number in range(start, start + 1000)})
             automatic._take_or_put_off()
-            before, snapshots = written(os.getpid()), {automatic.files[-1].name}
+            before = written(os.getpid())
+            snapshots = {automatic.files[-1].name}
             for second in range(1, DAY + 1):
                 d[f"key-{random.randrange(count)}"] = os.urandom(size)
                 if second % EVERY == 0:

@@ -144,7 +144,9 @@ class EtcdLock:
     """A lock of etcd's own lock service (`v3lock`)."""
 
     def __init__(self, lock: Any, unlock: Any, request: bytes) -> None:
-        self._lock, self._unlock, self._request = lock, unlock, request
+        self._lock = lock
+        self._unlock = unlock
+        self._request = request
         self._key = b""
 
     def acquire(self) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-VARINT, BYTES = 0, 2
+VARINT = 0
+BYTES = 2
 
 
 def varint(number: int) -> bytes:
@@ -29,7 +30,8 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
     while True:
         byte = data[at]
         number |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
+        at = at + 1
+        shift = shift + 7
         if byte < 0x80:
             return number, at
 

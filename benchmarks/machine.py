@@ -32,12 +32,14 @@ def memory_gib() -> float | None:
 
 def file_system(path: Path) -> str:
     """Return the type of the file system that contains `path`, or "unknown" on systems other than Linux."""
-    best, kind = "", "unknown"
+    best = ""
+    kind = "unknown"
     try:
         for line in Path("/proc/mounts").read_text().splitlines():
             _, mount, found, *_ = line.split()
             if len(mount) >= len(best) and path.resolve().is_relative_to(mount):
-                best, kind = mount, found
+                best = mount
+                kind = found
     except OSError:
         pass
     return kind

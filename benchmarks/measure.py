@@ -49,7 +49,8 @@ def run_threads(
     errors: list[str] = []
 
     def loop(number: int) -> None:
-        record, failures = records[number].append, 0
+        record = records[number].append
+        failures = 0
         together.wait()
         deadline = perf_counter() + seconds
         for key in cycle(keys[number]):
@@ -78,7 +79,8 @@ def run_threads(
 
 def run_paced(operation: Callable[[], object], per_second: float | None, seconds: float) -> dict[str, Any]:
     """Call the operation from this thread at a steady rate, or back to back if `per_second` is None."""
-    record, start = list[float](), perf_counter()
+    record = list[float]()
+    start = perf_counter()
     while (before := perf_counter()) < start + seconds:
         operation()
         record.append(perf_counter() - before)
@@ -90,7 +92,8 @@ def run_paced(operation: Callable[[], object], per_second: float | None, seconds
 def run_futures(submit: Callable[[str], Any], keys: Sequence[str], seconds: float, under_way: int) -> dict[str, Any]:
     """Start one operation after the other from this thread, with at most `under_way` of them in flight."""
     room = threading.Semaphore(under_way)
-    record, errors = array("d"), list[str]()
+    record = array("d")
+    errors = list[str]()
 
     def begin(key: str) -> None:
         before = perf_counter()
@@ -126,7 +129,8 @@ def run_coroutines(
     lags = array("d")
 
     async def loop(number: int, deadline: float) -> float:
-        record, failures = records[number].append, 0
+        record = records[number].append
+        failures = 0
         for key in cycle(keys[number]):
             before = perf_counter()
             if before >= deadline or failures > MOST_ERRORS:

@@ -32,12 +32,20 @@ from benchmarks.systems import Cluster, EtcdMember, cluster
 from replidict import LockLost, NotCommitted, ReplicatedDict
 
 WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd"}
-VALUE, IN_FLIGHT, CONNECTIONS = os.urandom(15_000), 256, 20
-TIMEOUT, MEASURED = 2.5, 10.0
-"""The timeout of a write, in seconds. A flood runs for that long before it is measured for `MEASURED` seconds."""
+VALUE = os.urandom(15_000)
+IN_FLIGHT = 256
+CONNECTIONS = 20
+TIMEOUT = 2.5
+"""The timeout of a write, in seconds. A flood runs for that long before it is measured."""
 
-RUNS, RESTS = 0.005, 0.015
-"""For how many seconds at a time the nodes run, and are stopped."""
+MEASURED = 10.0
+"""For how many seconds a flood is measured."""
+
+RUNS = 0.005
+"""For how many seconds at a time the nodes run."""
+
+RESTS = 0.015
+"""For how many seconds at a time the nodes are stopped."""
 
 
 @contextmanager
@@ -89,7 +97,8 @@ class Flood:
     """Makes `rate` writes per second, or keeps `IN_FLIGHT` writes in flight if that is None."""
 
     def __init__(self, start: Callable[[int], Any], rate: float | None) -> None:
-        self._start, self._rate = start, rate
+        self._start = start
+        self._rate = rate
         self._from = monotonic() + (TIMEOUT if rate else 0.5)
         self._until = self._from + MEASURED
         self._ended: list[tuple[float, str]] = []
@@ -97,7 +106,8 @@ class Flood:
 
     def pauses(self) -> Iterator[float]:
         """Make the writes, and yield how long to sleep in between."""
-        began, made = monotonic(), 0
+        began = monotonic()
+        made = 0
         while (now := monotonic()) < self._until:
             due = int((now - began) * self._rate) if self._rate else len(self._ended) + IN_FLIGHT
             for _ in range(min(due - made, 50)):
@@ -124,7 +134,8 @@ def flood(way: str, address: str, rate: float | None) -> dict[str, float]:
             future.exception()
 
         def start(number: int) -> Any:
-            client, key = clients[number % len(clients)], f"key-{number % 1000}"
+            client = clients[number % len(clients)]
+            key = f"key-{number % 1000}"
             return asyncio.create_task(client.aio.set(key, VALUE)) if way == "coroutines" else client.submit(key, VALUE)
 
         async def in_a_loop() -> None:
@@ -163,14 +174,17 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
             stack.enter_context(suppress(LockLost))  # the table reports it
             held = None if way == "etcd" else stack.enter_context(quiet.lock(f"quiet {number}", ttl=3))
             with throttled(nodes, processor):
-                running, outcomes = pool.submit(flood, way, address, factor * capacities[-1]), []
+                running = pool.submit(flood, way, address, factor * capacities[-1])
+                outcomes = []
                 while not running.done():
                     outcomes.append(outcome_of(quiet.submit("quiet", b"")))
                     sleep(0.1)
                 began = monotonic()
                 quiet.submit("quiet", b"").exception()
                 afterwards = monotonic() - began
-            found, before, status = running.result(), status, nodes.leader().client.call("status")
+            found = running.result()
+            before = status
+            status = nodes.leader().client.call("status")
             capacities.append(measure_capacity())
             capacity = fmean(capacities[-2:])
             yield [

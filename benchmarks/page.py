@@ -32,7 +32,9 @@ def number(value: float) -> str:
 def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
     """Format the figure that a selector picks; see `tables.toml`."""
     case = {name: value for name, value in selector.items() if name != "benchmark"}
-    figure, second, unit = case.pop("figure"), case.pop("in brackets", None), case.pop("unit", "")
+    figure = case.pop("figure")
+    second = case.pop("in brackets", None)
+    unit = case.pop("unit", "")
     combine = COMBINE[case.pop("rounds", "median")]
     found = [
         row["figures"]
@@ -66,7 +68,8 @@ def benchmarks_of(layout: dict[str, Any]) -> dict[str, str]:
 
 def table(layout: dict[str, Any], saved: Saved) -> str:
     """Return a table, its source, and anything that went wrong while it was measured."""
-    names, columns = benchmarks_of(layout), layout["columns"]
+    names = benchmarks_of(layout)
+    columns = layout["columns"]
     if missing := sorted(set(names.values()) - saved.keys()):
         return f"Not measured yet. Run `python -m benchmarks {' '.join(missing)}`."
     results = {name: saved[name] for name in names.values()}

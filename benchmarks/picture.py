@@ -26,7 +26,8 @@ def draw(writes: dict[str, Any], path: Path) -> None:
     plots = import_module("matplotlib.pyplot")
     lines: dict[tuple[str, str], list[tuple[int, float, float]]] = {}
     for row in writes["rows"]:
-        case, figures = row["case"], row["figures"]
+        case = row["case"]
+        figures = row["figures"]
         if case["nodes"] == 3 and "p50 ms" in figures:
             point = (case["threads"], median(figures["p50 ms"]), median(figures["per s"]))
             lines.setdefault((LABELS.get(row["system"], row["system"]), case["at"]), []).append(point)

@@ -68,7 +68,8 @@ class Leader:
     """The leader. Its thread sends and commits the messages that callers write."""
 
     def __init__(self, followers: list[socket.socket], commit: Commit) -> None:
-        self._followers, self._commit = followers, commit
+        self._followers = followers
+        self._commit = commit
         self._queue: deque[tuple[bytes, threading.Lock]] = deque()
         self._pending: dict[bytes, threading.Lock] = {}
         self._waking, self._wake = os.pipe()
@@ -121,7 +122,8 @@ def replicated(directory: Path, seconds: float, *, disk: bool) -> dict[str, floa
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         port = server.getsockname()[1]
-        followers, pids = [], [os.getpid()]
+        followers = []
+        pids = [os.getpid()]
         for number in (1, 2):
             command = [sys.executable, "-m", "benchmarks.replicated_floor", str(port), files[number]]
             program = Program(command, directory / f"replicated-{number}.output", cwd=ROOT)

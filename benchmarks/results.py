@@ -69,7 +69,8 @@ class Result:
             for system in self.against:
                 for other in self.rows:
                     if other.system == system != row.system and matches(other.case, row.case):
-                        theirs, ours = other.figures.get(figure), row.figures.get(figure)
+                        theirs = other.figures.get(figure)
+                        ours = row.figures.get(figure)
                         if theirs and ours is not None:
                             found[f"{figure} / {system}"] = ours / theirs
         return found

@@ -56,7 +56,9 @@ class Embedded(Member):
     process, except with `share=True`."""
 
     def __init__(self, kind: str, config: dict[str, Any], program: Path | None = None) -> None:
-        self._kind, self._config, self._program = kind, config, program
+        self._kind = kind
+        self._config = config
+        self._program = program
 
     @property
     @override
@@ -94,7 +96,9 @@ class EtcdMember(Member):
     """An etcd server, and its client in a process of its own."""
 
     def __init__(self, command: list[str], endpoint: str, output: Path) -> None:
-        self._command, self.endpoint, self._output = command, endpoint, output
+        self._command = command
+        self.endpoint = endpoint
+        self._output = output
         self._server: Program | None = None
 
     @property
@@ -121,7 +125,8 @@ class Cluster:
     """The members of a cluster, or a single one."""
 
     def __init__(self, system: str, members: list[Member]) -> None:
-        self.system, self.members = system, members
+        self.system = system
+        self.members = members
 
     def start(self) -> None:
         """Start all members, and wait until they agree on a leader and accept writes."""
@@ -191,7 +196,8 @@ def raft_members(root: Path, count: int) -> list[Member]:
 
 def etcd_members(root: Path, count: int) -> list[Member]:
     addresses = free_addresses(2 * count)
-    clients, peers = addresses[:count], addresses[count:]
+    clients = addresses[:count]
+    peers = addresses[count:]
     cluster = {f"n{number}": peer for number, peer in enumerate(peers)}
     return [
         EtcdMember(etcd.server_command(name, str(root / name), client, peer, cluster), client, root / f"{name}.output")

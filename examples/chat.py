@@ -19,7 +19,8 @@ from replidict import Held
 from replidict.aio import AsyncDict
 
 Room = AsyncDict[str, Any]
-PEOPLE, LINES = 30, 10
+PEOPLE = 30
+LINES = 10
 
 
 async def talk(room: Room, name: str) -> None:

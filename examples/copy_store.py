@@ -94,7 +94,9 @@ def from_shelve(source: Path) -> tuple[int, Iterator[Entry]]:
 
 def copy(entries: Iterator[Entry], total: int, d: Dict) -> tuple[int, list[str]]:
     """Copy the missing entries, with a progress bar. Returns how many were copied, and why others were refused."""
-    copied, refused, piece = 0, list[str](), list[Entry]()
+    copied = 0
+    refused = list[str]()
+    piece = list[Entry]()
     with click.progressbar(length=total, label="copying", show_pos=True, file=sys.stderr) as bar:
         for number, entry in enumerate(entries, 1):
             if entry.key not in d:

@@ -196,7 +196,9 @@ def find_leader(nodes: list[Node]) -> Node:
 def load(node: Node, start: int, end: int) -> float:
     """Write the characters in this range, with a progress bar on a terminal, or else a line for each tenth. Returns the
     seconds."""
-    begin, total, terminal = time.monotonic(), len(characters()), sys.stdout.isatty()
+    begin = time.monotonic()
+    total = len(characters())
+    terminal = sys.stdout.isatty()
     for first in range(start, end, PIECE):
         last = min(first + PIECE, end)
         node.ask("update", dict(characters()[first:last]))

@@ -155,7 +155,8 @@ async def place_order(name: str, purchase: Purchase, shop: CurrentShop) -> Order
     """Place an order. The client chooses its name, so it can safely repeat the request after a timeout."""
 
     def place(t: Transaction[str, Any]) -> Order:
-        products, orders = t.sub(shop.products), t.sub(shop.orders)
+        products = t.sub(shop.products)
+        orders = t.sub(shop.orders)
         if (placed := orders.get(name)) is not None:
             if placed.purchase != purchase:
                 raise HTTPException(409, "another order has this name")

@@ -105,7 +105,8 @@ class Client:
         With `any_name`, the node's certificate must be for the address that the node claims, instead of `address`.
         With `at`, only that one of the name's IP addresses is tried. It may also be the directory of a shared node.
         """
-        self.address, self.timeout = address, timeout
+        self.address = address
+        self.timeout = timeout
         if security.loopback_only and not is_loopback(split_address(address)[0]):
             raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
         self.cluster_id = ""
@@ -122,7 +123,8 @@ class Client:
         """Called before each wait for an answer. A node that is working on a request sends pings, which end a wait."""
         self.warn: Callable[[str], object] = lambda text: None
         """Called with the node's warning about a listing or a watch."""
-        self._security, self._any_name = security, any_name
+        self._security = security
+        self._any_name = any_name
         self._closed: ReplidictError | None = None
         self._ids = 0
         self._answers: deque[msg.Answer] = deque()
@@ -184,7 +186,9 @@ class Client:
             if_it_fails.pop_all()
         assert self._session.peer is not None
         hello = self._session.peer
-        self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.release.level
+        self.cluster_id = hello.cluster_id
+        self.node_id = hello.node_id
+        self.level = hello.release.level
         self.node_address = hello.address
 
     def request(
@@ -500,7 +504,8 @@ def follow(
     error is raised.
     """
     client = connect()
-    given, cluster_id = client.address, client.cluster_id
+    given = client.address
+    cluster_id = client.cluster_id
     members: list[str] = []
     check_at = clock() + CHECK_EVERY
 
@@ -534,13 +539,16 @@ def follow(
                         yield Seen(after, some)
                         some = []
             except _BetterNode as found:
-                why, following = f"{client.address} is cut off from its cluster, or far behind it", found.client
+                why = f"{client.address} is cut off from its cluster, or far behind it"
+                following = found.client
             except ReplidictError as error:
                 if not client.lost or isinstance(error, AccessDenied):
                     raise
                 nodes = list(dict.fromkeys([*candidates(), client.address, given]))
-                why, following = str(error), _reconnect(connect_to, nodes, client.timeout, error)
-        client, check_at = following, clock() + CHECK_EVERY
+                why = str(error)
+                following = _reconnect(connect_to, nodes, client.timeout, error)
+        client = following
+        check_at = clock() + CHECK_EVERY
         moved(why, client.address)
 
 
@@ -581,7 +589,8 @@ def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float,
             try:
                 return connect(node)
             except SecurityError as error:
-                kind, why = type(error), error
+                kind = type(error)
+                why = error
             except ReplidictError:
                 continue
         if clock() >= deadline:

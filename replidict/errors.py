@@ -165,7 +165,8 @@ class HistoryLost(ReplidictError, LookupError):
 
     def __init__(self, text: str, oldest: int = 0, current: int = 0) -> None:
         super().__init__(text, oldest, current)
-        self.oldest, self.current = oldest, current
+        self.oldest = oldest
+        self.current = current
 
     @override
     def __str__(self) -> str:
@@ -195,7 +196,8 @@ class DecodingError(EncodingError):
 
     def __init__(self, text: str, key: object = None, data: bytes = b"") -> None:
         super().__init__(text)
-        self.key, self.data = key, data
+        self.key = key
+        self.data = data
 
 
 class SecurityError(ReplidictError):

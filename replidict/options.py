@@ -253,7 +253,8 @@ OPTION_TYPES = {field.name: str(field.type).split(" | ") for field in fields(Opt
 
 def parse_option(name: str, text: str) -> object:
     """Read the value of an option from a flag or a URL. Raises `ValueError`. Only `Options` checks its range."""
-    kinds, word = OPTION_TYPES[name], text.strip().lower()
+    kinds = OPTION_TYPES[name]
+    word = text.strip().lower()
     if "None" in kinds and word in ("none", "null"):
         return None
     if "_bytes" in name:

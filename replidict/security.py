@@ -175,11 +175,14 @@ class Security:
         previous certificates stay in use."""
         if self.tls is not None:
             versions = _versions(self.tls)  # do this first: the files may be replaced while they are being read
-            server, client = _context(self.tls, True), _context(self.tls, False)
+            server = _context(self.tls, True)
+            client = _context(self.tls, False)
             if self.server is not None and self.host:  # only on reload, when there is a certificate to fall back on
                 _check_as_peer(self.tls, self.host, server, client)
             self.certificate_ends = _end_of_certificate(self.tls.cert)
-            self.server, self.client, self._read = server, client, versions
+            self.server = server
+            self.client = client
+            self._read = versions
 
     def read_if_replaced(self) -> bool:
         """Call `read_certificates` if the files have changed since they were loaded. Returns whether it was called.
@@ -189,7 +192,8 @@ class Security:
         """
         found = None if self.tls is None else _versions(self.tls)
         if found != self._seen:
-            self._seen, self._problem = found, ""
+            self._seen = found
+            self._problem = ""
             return False
         if found is None or found == self._read:
             return False
@@ -439,7 +443,8 @@ def _is_unspecified(host: str) -> bool:
 
 def is_same(address: str, other: str) -> bool:
     """Whether two addresses are the same. Host names are compared, not looked up."""
-    (host, port), (other_host, other_port) = split_address(address), split_address(other)
+    host, port = split_address(address)
+    other_host, other_port = split_address(other)
     return port == other_port and not _stands_for(host).isdisjoint(_stands_for(other_host))
 
 
@@ -468,7 +473,8 @@ def _matches(kind: str, value: str, wanted: str) -> bool:
         return kind == "IP Address" and _ip(value) == ip
     if kind != "DNS":
         return False
-    value, wanted = value.lower().rstrip("."), wanted.lower().rstrip(".")
+    value = value.lower().rstrip(".")
+    wanted = wanted.lower().rstrip(".")
     if value.startswith("*."):
         _, _, parent = wanted.partition(".")
         return "." in parent and parent == value[2:]
@@ -538,7 +544,8 @@ def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLC
     certificate."""
     import ssl
 
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     caller = client.wrap_bio(to_client, to_server)
     called = server.wrap_bio(to_server, to_client, server_side=True)
     try:

@@ -62,7 +62,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def has_the_copy_it_needs(item: pytest.Item) -> bool:
     """Whether a test is for the kind of dict that it has been given, according to its mark `needs_copy`."""
-    mark, callspec = item.get_closest_marker("needs_copy"), getattr(item, "callspec", None)
+    mark = item.get_closest_marker("needs_copy")
+    callspec = getattr(item, "callspec", None)
     if mark is None or callspec is None:
         return True
     assert mark.args, "say why"

@@ -126,7 +126,8 @@ def test_keys_in_order(node: Dict, client: Client, monkeypatch: pytest.MonkeyPat
 def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys, values, addresses and node ids that clients send are checked like those of the program."""
     options = Options(max_key_bytes=100, max_value_bytes=200)
-    key, long = encode_key("k"), encode("x" * 300)
+    key = encode_key("k")
+    long = encode("x" * 300)
     wrong = [
         ((msg.SetRequest, encode("x" * 101), key), EncodingError, "longer than"),
         ((msg.SetRequest, encode([1]), key), EncodingError, "hashable"),
@@ -154,7 +155,8 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_stored_as_the_program_would(node: Dict, client: Client) -> None:
     """Keys and values from clients are stored as the program would encode them, however the client did."""
-    one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
+    one = b"\xcf" + (1).to_bytes(8, "big")
+    text = b"\xd9\x01k"  # not the shortest encodings
     client.request(msg.SetRequest, one, text)
     item = copy_of(node).machine.find(1)
     assert (item.key, item.value) == (encode_key(1), encode("k"))

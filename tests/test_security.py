@@ -263,7 +263,8 @@ def test_the_trust_store_of_the_machine_gives_no_access(tmp_path, certificates, 
     company = trustme.CA()
     monkeypatch.setenv("SSL_CERT_FILE", str(certificates.write("company.pem", company.cert_pem)))
     monkeypatch.setattr(ssl, "SSLContext", truststore.SSLContext)
-    own, foreign = certificates.good, certificates.issue("laptop", "127.0.0.1", by=company)
+    own = certificates.good
+    foreign = certificates.issue("laptop", "127.0.0.1", by=company)
     honest, impostor = free_addresses(2)
     with (
         ReplicatedDict(tmp_path / "a", address=honest, tls=own),

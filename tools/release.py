@@ -61,7 +61,8 @@ ADAPTERS = [
 def main() -> int:
     shutil.rmtree(DIST, ignore_errors=True)
     run(sys.executable, "-m", "build", "--outdir", DIST, ROOT)
-    wheel, sdist = next(DIST.glob("*.whl")), next(DIST.glob("*.tar.gz"))
+    wheel = next(DIST.glob("*.whl"))
+    sdist = next(DIST.glob("*.tar.gz"))
     run(BIN / "twine", "check", "--strict", wheel, sdist)
     check_wheel(wheel)
     check_sdist(sdist)

@@ -184,14 +184,17 @@ def failover(voters: int, round_trip: float) -> list[object]:
 
 def readers(number: int, seconds: float = 0.5) -> list[object]:
     """Return a row of the table for read replicas: three voters, and `number` members without a vote."""
-    latencies, messages, behind = [], [], 0
+    latencies = []
+    messages = []
+    behind = 0
     for seed in SEEDS:
         with far(3, readers=number, seed=seed) as world:
             leader = world.settle()
             before = world.network.messages
             times(world, leader, 0)
             world.pass_time(seconds)
-            idle, before = world.network.messages - before, world.network.messages
+            idle = world.network.messages - before
+            before = world.network.messages
             took = times(world, leader, seconds)
             latencies.append(median(took))
             messages.append((world.network.messages - before - idle) / len(took))

@@ -12,9 +12,11 @@ from benchmarks.suite.benchmark import Benchmark
 
 
 def measure(settings: Settings) -> Measured:
-    keys, seconds = settings.pick(1_000_000, 5_000), settings.pick(60.0, 1.5)
+    keys = settings.pick(1_000_000, 5_000)
+    seconds = settings.pick(60.0, 1.5)
     with settings.cluster() as cluster:
-        leader, follower = cluster.leader().client, cluster.followers()[0]
+        leader = cluster.leader().client
+        follower = cluster.followers()[0]
         leader.call("load", keys=keys, piece=1_000)
         load = leader.submit("writes", threads=4, seconds=seconds, keys=keys)
         time.sleep(settings.pick(5.0, 0.2))

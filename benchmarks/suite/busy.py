@@ -93,7 +93,8 @@ def own_calls(settings: Settings, port: int, share: bool) -> Measured:
 def cost(settings: Settings) -> Measured:
     """How much of their throughput the computing threads lose to 100 writes a second, in alternating turns."""
     with settings.cluster(pinned=True) as cluster:
-        client, seconds = cluster.at("leader"), settings.pick(1.0, 0.2)
+        client = cluster.at("leader")
+        seconds = settings.pick(1.0, 0.2)
         for threads in settings.pick((1, 4), (1,)):
             quiet = writing = writes = 0.0
             with computing(client, threads):
@@ -110,7 +111,9 @@ def other_members(settings: Settings) -> Measured:
     """Writes on an idle follower, before the leader's program gets busy and ten seconds afterwards."""
     for threads in settings.pick((1, 4), (1,)):
         with settings.cluster() as cluster:
-            leader, follower, seconds = cluster.leader(), cluster.at("follower"), settings.pick(1.0, 0.2)
+            leader = cluster.leader()
+            follower = cluster.at("follower")
+            seconds = settings.pick(1.0, 0.2)
             before = latency(follower.call("writes", threads=1, seconds=seconds))["p50 ms"]
             with computing(leader.client, threads):
                 follower.call("paced", kind="write", per_second=5, seconds=settings.pick(10.0 - WARM_UP, 0.2))

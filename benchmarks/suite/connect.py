@@ -17,7 +17,8 @@ from benchmarks.suite.benchmark import Benchmark
 from benchmarks.suite.share import in_turn, reads
 from benchmarks.systems import Cluster
 
-MEMBER, CONNECTED = "member", "replidict, connected"
+MEMBER = "member"
+CONNECTED = "replidict, connected"
 PROCESSES = 2
 """The idle clients are spread over this many processes."""
 
@@ -62,7 +63,8 @@ def used(settings: Settings, cluster: Cluster) -> Measured:
 
 def crowded(settings: Settings, cluster: Cluster) -> Measured:
     """Measure the leader's writes while more and more idle clients, spread over the members, follow them."""
-    addresses, leader = [address_of(member.client) for member in cluster.members], cluster.at("leader")
+    addresses = [address_of(member.client) for member in cluster.members]
+    leader = cluster.at("leader")
     with ExitStack() as stack:
         processes: list[Child] = []
         for count in settings.pick((0, 10, 100), (0, 10)):

@@ -17,7 +17,9 @@ from benchmarks.suite.benchmark import Benchmark
 from benchmarks.suite.connect import address_of, connected
 from benchmarks.systems import Cluster, Member
 
-FULL, PART, NONE = "full copy", "replidict, one prefix", "replidict, no copy"
+FULL = "full copy"
+PART = "replidict, one prefix"
+NONE = "replidict, no copy"
 COPIES: dict[str, Any] = {FULL: True, PART: "key-00000", NONE: False}
 """The prefix covers the thousand keys that are read."""
 
@@ -52,7 +54,8 @@ def used(settings: Settings, cluster: Cluster) -> Measured:
 
 def idle(settings: Settings, cluster: Cluster) -> Measured:
     """Measure the CPU time that idle clients use while other keys are written."""
-    leader, address = cluster.at("leader"), address_of(cluster.at("follower"))
+    leader = cluster.at("leader")
+    address = address_of(cluster.at("follower"))
     with ExitStack() as stack:
         copies = COPIES | {PART: "flags/"}
         clients = {name: stack.enter_context(connected(address, copy=copy)) for name, copy in copies.items()}
@@ -95,7 +98,8 @@ def scanning(cluster: Cluster) -> Measured:
     """Measure the leader's writes while a client scans all keys through it, and while that client is suspended."""
     leader = cluster.at("leader")
     with connected(address_of(leader), copy=False) as client:
-        scan, longest = client.submit("scan_seconds"), 0.0
+        scan = client.submit("scan_seconds")
+        longest = 0.0
         while not scan.done():
             longest = max(longest, leader.call("writes", threads=1, seconds=0.2)["max ms"])
         yield Row(NONE, {"case": "scan"}, {"scan s": scan.result(), "max ms": longest})

@@ -49,7 +49,8 @@ def level(cluster: Cluster, back: Member, survivor: Member) -> bool:
         if cluster.system != "stock":
             back.client.call("barrier")
             return True
-        here, there = back.client.call("status"), survivor.client.call("status")
+        here = back.client.call("status")
+        there = survivor.client.call("status")
     except Failed:
         return False
     return here["leader"] is not None and here["applied_index"] >= there["applied_index"]

@@ -32,7 +32,8 @@ def voter_after(cluster: Cluster, root: Path, asked: str) -> float:
 
 
 def measure(settings: Settings) -> Measured:
-    keys, seconds = settings.pick(300_000, 3_000), settings.pick(20.0, 2.0)
+    keys = settings.pick(300_000, 3_000)
+    seconds = settings.pick(20.0, 2.0)
     with settings.cluster() as cluster, TemporaryDirectory(dir=settings.directory) as root:
         leader = cluster.leader().client
         leader.call("load", keys=keys, piece=1_000, value_bytes=100)

@@ -22,7 +22,8 @@ def writes(settings: Settings, leader: Child, keys: int) -> Measured:
 def measure(settings: Settings) -> Measured:
     keys = settings.pick(1_000_000, 5_000)
     with settings.cluster() as cluster:
-        leader, follower = cluster.leader().client, cluster.followers()[0]
+        leader = cluster.leader().client
+        follower = cluster.followers()[0]
         leader.call("load", keys=FEW, piece=FEW)
         yield from writes(settings, leader, FEW)
         follower.client.call("barrier")

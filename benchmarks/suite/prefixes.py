@@ -40,7 +40,8 @@ def measure(settings: Settings) -> Measured:
 
 
 def waiting(settings: Settings) -> Measured:
-    count, seconds = settings.pick(10_000, 100), settings.pick(0.3, 0.1)
+    count = settings.pick(10_000, 100)
+    seconds = settings.pick(0.3, 0.1)
     with settings.cluster() as quiet, settings.cluster() as crowded:
         leaders = quiet.at("leader"), crowded.at("leader")
         leaders[1].call("waiting_workers", count=count)

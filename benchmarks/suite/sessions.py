@@ -76,7 +76,8 @@ def load(address: str, page: str, sessions: int, seconds: float) -> dict[str, An
 
 
 def site(settings: Settings, name: str, django: dict[str, Any], store: Program, root: Path) -> Measured:
-    sessions, [address] = settings.pick(200_000, 2000), free_addresses(1)
+    sessions = settings.pick(200_000, 2000)
+    [address] = free_addresses(1)
     python = ["env", f"SITE={json.dumps(django)}", sys.executable, "-m"]
     write_all = [*python, "benchmarks.django_site", str(sessions)]
     subprocess.run(write_all, cwd=ROOT, check=True)
@@ -101,7 +102,8 @@ def site(settings: Settings, name: str, django: dict[str, Any], store: Program, 
 
 
 def with_replidict(settings: Settings, root: Path, name: str, options: dict[str, Any]) -> Measured:
-    (address, http), directory = free_addresses(2), str(root / "node")
+    address, http = free_addresses(2)
+    directory = str(root / "node")
     serve = ["serve", "--bootstrap", "--data", directory, "--addr", address, "--http", http]
     with running([sys.executable, "-m", "replidict", *serve], http, root) as node:
         cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": directory, "OPTIONS": options}

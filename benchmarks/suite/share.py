@@ -19,7 +19,8 @@ from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 from benchmarks.systems import Cluster, Embedded, Member
 
-OWN, ATTACHED = "node of its own", "replidict, attached"
+OWN = "node of its own"
+ATTACHED = "replidict, attached"
 TIMEOUT = 30.0
 
 
@@ -49,7 +50,8 @@ def reads(client: Child) -> dict[str, float]:
 
 def used(settings: Settings, cluster: Cluster) -> Measured:
     """Measure reads and writes in the process that runs the node, and in one that is attached to it."""
-    rounds, seconds = settings.pick(2, 1), settings.pick(0.5, 0.1)
+    rounds = settings.pick(2, 1)
+    seconds = settings.pick(0.5, 0.1)
     cluster.at("leader").call("fill")
     for place in ("leader", "follower"):
         member = cluster.leader() if place == "leader" else cluster.followers()[0]

@@ -24,16 +24,19 @@ def measure(settings: Settings) -> Measured:
 def shrinking_after(settings: Settings, deletion: str) -> Measured:
     kept = settings.pick(20_000, 500)
     with settings.cluster(count=1) as one, settings.cluster(count=1) as other:
-        steady, shrinking = one.at("leader"), other.at("leader")
+        steady = one.at("leader")
+        shrinking = other.at("leader")
         for node in steady, shrinking:
             node.call("load", keys=kept, piece=500, value_bytes=VALUE_BYTES, first=1_000)
         shrinking.call("load", keys=9 * kept, piece=500, value_bytes=VALUE_BYTES, first=10_000_000)
         before = shrinking.call("file_bytes")
         shrinking.call(deletion, prefix="key-1")
-        start, turns = perf_counter(), []
+        start = perf_counter()
+        turns = []
         while True:
             turns.append([node.call("writes", threads=1, seconds=TURN) for node in (steady, shrinking)])
-            after, seconds = shrinking.call("file_bytes"), perf_counter() - start
+            after = shrinking.call("file_bytes")
+            seconds = perf_counter() - start
             if after < 2 * kept * VALUE_BYTES or seconds > settings.pick(TIMEOUT, 0.2):
                 break
         figures = {

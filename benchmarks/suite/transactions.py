@@ -10,7 +10,8 @@ from benchmarks.results import Note, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 
-ALL, OWN = "all of them", "its own part"
+ALL = "all of them"
+OWN = "its own part"
 CASES = ((1, ((1000, ALL),)), (64, ((8, ALL), (1000, ALL), (1000, OWN), (100_000, ALL))))
 """For each number of threads: how many keys there are, and which of them a thread uses."""
 

@@ -15,7 +15,8 @@ MiB = 2**20
 def measure(settings: Settings) -> Measured:
     for system in settings.with_peers("etcd", quick=("etcd",)):
         with settings.cluster(system) as cluster:
-            leader, follower = cluster.at("leader"), cluster.at("follower")
+            leader = cluster.at("leader")
+            follower = cluster.at("follower")
             told = follower.submit("told")
             follower.call("following")
             leader.call("stamp", seconds=settings.pick(1.5, 0.3))
@@ -41,7 +42,8 @@ def memory(settings: Settings, watchers: int) -> Measured:
     """Measure the memory of a follower that has `watchers` watchers that never read, while the leader keeps writing the
     same keys."""
     with settings.cluster() as cluster:
-        leader, follower = cluster.at("leader"), cluster.at("follower")
+        leader = cluster.at("leader")
+        follower = cluster.at("follower")
         leader.call("load", keys=KEYS, piece=100, value_bytes=1000)
         follower.call("barrier")
         for _ in range(watchers):

@@ -345,7 +345,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         timeout: Seconds | None = None,
     ) -> int:
         """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
-        core, waiter = self._core, self._driver.waiter()
+        core = self._core
+        waiter = self._driver.waiter()
         modifiers = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl)
         return await waiter.run(core.operations.set(waiter, key, value, modifiers, core.seconds(timeout)))  # type: ignore[no-any-return]
 
@@ -648,7 +649,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             >>> a["final"]
             'text'
         """
-        core, waiter = self._core, self._driver.waiter()
+        core = self._core
+        waiter = self._driver.waiter()
         if core.copy.is_loading:
             await self._driver.run(Waiter.until_loaded, core.timeout)
         token = fence_of(fence, core)
@@ -793,7 +795,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             >>> "workers/7" in a
             False
         """
-        seconds, driver = ttl_of(ttl), self._driver
+        seconds = ttl_of(ttl)
+        driver = self._driver
 
         async def take() -> Lease:
             return Lease(driver, await driver.run(request_lease, seconds, driver.core.timeout))

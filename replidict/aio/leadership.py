@@ -37,7 +37,10 @@ class Leadership(Unpicklable):
     _instead = "open the directory there with share=True, and call run_as_leader() there"
 
     def __init__(self, driver: Driver, spec: LockSpec, work: Callable[[Held], Awaitable[object]]) -> None:
-        self._driver, self._core, self._spec, self._work = driver, driver.core, spec, work
+        self._driver = driver
+        self._core = driver.core
+        self._spec = spec
+        self._work = work
         self._held: Held | None = None
         self.error: Exception | None = None
         """The error that stopped this candidate, if any. Otherwise, the most recent error that the work raised, or
@@ -71,7 +74,8 @@ class Leadership(Unpicklable):
         await self.stop()
 
     async def _campaign(self) -> None:
-        copy, pause = self._core.copy, 0.0
+        copy = self._core.copy
+        pause = 0.0
         while True:
             waiter = self._driver.waiter()
             try:

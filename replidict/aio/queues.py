@@ -99,7 +99,8 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
     def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
         super().__init__(d._driver)
         self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
-        self._is_new, self._is_entered = after is None, False
+        self._is_new = after is None
+        self._is_entered = False
         if isinstance(self._reader, RemoteEntryReader):
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
 
@@ -116,7 +117,8 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
     @override
     async def _start(self) -> None:
         """Begin at the node's newest entry, unless the program may have caused entries since it called `follow`."""
-        is_new, self._is_new = self._is_new, False
+        is_new = self._is_new
+        self._is_new = False
         if is_new and self._is_entered and isinstance(self._reader, RemoteEntryReader):
             await self._waiter.run(self._reader.start_now())
 

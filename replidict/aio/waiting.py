@@ -85,7 +85,8 @@ class TaskWaiter(Waiter):
     __slots__ = ("_inbox", "_waiting", "woken")
 
     def __init__(self, copy: DictCopy, inbox: Inbox) -> None:
-        self.copy, self._inbox = copy, inbox
+        self.copy = copy
+        self._inbox = inbox
         self._waiting: asyncio.Future[None] | None = None
         self.woken = False
         """Whether `wake` has been called since the last wait."""

@@ -115,7 +115,8 @@ class Worker(BaseWorker):
                 self._note_end()
 
     async def _run(self, slot: Slot) -> None:
-        waiter, task = slot.waiter, asyncio.current_task()
+        waiter = slot.waiter
+        task = asyncio.current_task()
         assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:

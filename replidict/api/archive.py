@@ -55,7 +55,8 @@ class Past(Mapping[Any, Any]):
     """The whole dict as it was at one revision: a read-only mapping, which `Archive.at` returns."""
 
     def __init__(self, state: Replay, decode: Callable[[object, bytes], Any]) -> None:
-        self._state, self._decode = state, decode
+        self._state = state
+        self._decode = decode
 
     @property
     def revision(self) -> int:
@@ -110,7 +111,8 @@ class Archive:
 
     def __init__(self, location: str | os.PathLike[str], *, codec: Codec = DEFAULT_CODEC) -> None:
         place_at(location)  # checks it
-        self._location, self._codec = location, codec
+        self._location = location
+        self._codec = codec
 
     def at(self, when: int | dt.datetime | None = None, *, progress: Progress = no_progress) -> Past:
         """Return the dict as it was at a revision or at a time.
@@ -179,7 +181,8 @@ def is_foreign(core: DictCore[Any, Any], past: Past, revision: int) -> bool:
     `revision` is the dict's. A restore raises that to a number that is made from the time. If the other cluster was
     still written after that time, this one is only a copy of it.
     """
-    owner, identity = past._state.source.owner, _identity_of(core)
+    owner = past._state.source.owner
+    identity = _identity_of(core)
     if owner.may_be(Owner(identity, core.copy.status().cluster_id)):
         return False
     is_later = past.revision < revision and past._state.source.written <= revision / NUMBERS_PER_SECOND + 2

@@ -124,7 +124,10 @@ class DictCore(Generic[K, V]):
         view: tuple[Keyspace, ValueCodec] | None = None,
     ) -> None:
         """`view` defaults to the whole dict, without a type."""
-        self.runner, self.copy, self.options, self.timeout = runner, runner.copy, options, timeout
+        self.runner = runner
+        self.copy = runner.copy
+        self.options = options
+        self.timeout = timeout
         self.keyspace, self.codec = view or (
             Keyspace(self.copy, options),
             ValueCodec(labelled(codec, self.copy.is_fully_labelled), options),
@@ -199,14 +202,16 @@ class DictCore(Generic[K, V]):
         timeout: Seconds | None,
     ) -> Steps[Row | None]:
         """Read a key that is not copied, with the arguments of `get`."""
-        seconds, is_fresh = self.seconds(timeout), self._is_fresh(linearizable, max_staleness)
+        seconds = self.seconds(timeout)
+        is_fresh = self._is_fresh(linearizable, max_staleness)
         return next(iter((yield from asking(waiter, query, seconds, linearizable=not is_fresh)).rows), None)
 
     def getting_many(
         self, waiter: Waiter, keys: Iterable[K], linearizable: bool, timeout: Seconds | None
     ) -> Steps[dict[K, V]]:
         """Read several keys at one revision, with the arguments of `get_many`."""
-        listed, seconds = keys_of(keys, "get"), self.seconds(timeout)
+        listed = keys_of(keys, "get")
+        seconds = self.seconds(timeout)
         items = yield from self.keyspace.finding_many(waiter, listed, seconds, not self._is_fresh(linearizable, None))
         return {key: self.codec.decode(key, item.value) for key, item in items.items()}
 

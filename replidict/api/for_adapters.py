@@ -107,7 +107,8 @@ class Lookup:
     def _clearing(self, waiter: Waiter, prefix: str, own: str | None) -> Steps[list[str]]:
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
-        access, full = core.copy.access, core.keyspace.full_prefix
+        access = core.copy.access
+        full = core.keyspace.full_prefix
         if own is not None:
             core.copy.check_access(Touch("prefix", full(own)))
         if access is not None and not access.visible(full(prefix)):
@@ -164,7 +165,8 @@ def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
         size += len(key)
         if size >= REQUEST_BYTES or end == len(keys):
             yield keys[start:end]
-            start, size = end, 0
+            start = end
+            size = 0
 
 
 def _found(core: DictCore[str, Any], located: list[_Located]) -> Found:
@@ -208,7 +210,8 @@ class DatedWrites:
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store a value if the key is absent, or its deadline has passed."""
-        encoded, data = self.d._core.keyspace.encode(key), self.d._core.codec.encode(value, key)
+        encoded = self.d._core.keyspace.encode(key)
+        data = self.d._core.codec.encode(value, key)
         return self._write(cmd.DatedAdd(encoded, data, _ttl_ms(ttl), _now_ms()), len(encoded) + len(data))
 
     def expire(self, key: str, ttl: float | None) -> bool:
@@ -229,7 +232,8 @@ class DatedWrites:
         return core.run(Waiter.write, Prepared(operation, size), core.seconds(self.timeout)) is True
 
     def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
-        core, ttl_ms = self.d._core, milliseconds(ttl)
+        core = self.d._core
+        ttl_ms = milliseconds(ttl)
         modifiers = Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
         return core.operations.set_many(waiter, values, modifiers, core.seconds(self.timeout))
 
@@ -346,7 +350,8 @@ class BlindWrite:
     def commit(self, d: ReplicatedDict[str, Any]) -> int | None:
         """Return the new revision, or None if a key is not as expected."""
         core = d._core
-        key_of, encode = core.keyspace.encode, core.codec.encode
+        key_of = core.keyspace.encode
+        encode = core.codec.encode
         writes: list[cmd.Write] = [
             cmd.Increment(key_of(key), encode(by), encode(0)) for key, by in self.increments.items()
         ]

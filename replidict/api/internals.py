@@ -61,7 +61,8 @@ def undecoded(d: ReplicatedDict[Any, Any]) -> tuple[ReplicatedDict[Any, bytes], 
     """Return a dict for reading the encoded values of `d`, and the function that decodes the value of a key."""
     core = core_of(d)
     codec = ValueCodec(core.codec.codec, core.options)
-    codec.decode, codec.decode_quickly = lambda key, data: data, bytes
+    codec.decode = lambda key, data: data
+    codec.decode_quickly = bytes
     return SubDict(core.view(core.keyspace, codec)), core.codec.decode
 
 

@@ -20,9 +20,12 @@ from replidict.runtime.threads import Latch, in_node_thread
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
-"""The minimum and maximum backoff after a leader's work function fails, in seconds. The backoff doubles with each
-failure. The actual wait is the backoff times a random factor between 1 and 2."""
+SHORTEST_PAUSE = 0.1
+"""The first backoff after a leader's work function fails, in seconds. It doubles with each failure. The actual wait is
+the backoff times a random factor between 1 and 2."""
+
+LONGEST_PAUSE = 30.0
+"""The longest backoff, in seconds."""
 
 
 class WorkResult(Enum):
@@ -65,10 +68,14 @@ class Leadership(Unpicklable):
     _instead = "open the directory there with share=True, and call run_as_leader() there"
 
     def __init__(self, core: DictCore[Any, Any], spec: LockSpec, work: Callable[[Held], object]) -> None:
-        self._copy, self._spec, self._work, self._timeout = core.copy, spec, work, core.timeout
+        self._copy = core.copy
+        self._spec = spec
+        self._work = work
+        self._timeout = core.timeout
         self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
         self._waiter = ThreadWaiter(core.copy)
-        self._stopping, self._ended = Latch(), Latch()
+        self._stopping = Latch()
+        self._ended = Latch()
         self._held: Held | None = None
         self.error: Exception | None = None
         """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
@@ -136,7 +143,8 @@ class Leadership(Unpicklable):
                 check_has_run(result, "run_as_leader", "use `d.aio.run_as_leader(...)`")
                 check_iterates_nothing(result, "run_as_leader")
         except Exception as error:
-            self.error, outcome = error, WorkResult.FAILED
+            self.error = error
+            outcome = WorkResult.FAILED
             logger.exception("the work of the leader of %r failed", self._spec.name)
         finally:
             self._held = None

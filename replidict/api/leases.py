@@ -20,7 +20,10 @@ class BaseLease(Unpicklable):
     _instead = "open the directory there with share=True, and call lease() there"
 
     def __init__(self, core: DictCore[Any, Any], held: HeldLease) -> None:
-        self._copy, self._leases, self._held, self._timeout = core.copy, core.copy.leases, held, core.timeout
+        self._copy = core.copy
+        self._leases = core.copy.leases
+        self._held = held
+        self._timeout = core.timeout
         self._core: object = core
         """A reference that keeps the dict open until the lease is revoked."""
 

@@ -58,7 +58,9 @@ class Held(Unpicklable):
 
     def __init__(self, copy: DictCopy, request: LockRequest, core: DictCore[Any, Any] | None) -> None:
         """The reference to `core` keeps the dict open until the lock is released."""
-        self._copy, self._request, self._core = copy, request, core
+        self._copy = copy
+        self._request = request
+        self._core = core
         copy.locks.release_with(self, request)
 
     @property
@@ -179,7 +181,8 @@ def renewed_at(held: Held) -> float:
 def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     """Release a lock, and wait up to `seconds` until the release is applied. A node's thread does not wait. Raises
     `LockLost` if the lock had already been lost."""
-    locks, request = waiter.copy.locks, held._request
+    locks = waiter.copy.locks
+    request = held._request
     held._core = None
     try:
         locks.check(request)
@@ -318,7 +321,8 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
 
 def not_obtained(waiter: Waiter, name: str, seconds: float) -> Steps[LockTimeout]:
     """Return the error for a `with` block whose lock was not acquired in time."""
-    copy, tickets = waiter.copy, []
+    copy = waiter.copy
+    tickets = []
     with suppress(ReplidictError):
         if copy.status().leader is not None:  # otherwise, this information may be outdated
             holders = (yield from asking(waiter, Holders(name), min(seconds, ANSWER_TIME))).holders
@@ -343,7 +347,8 @@ class BaseLock(Unpicklable):
     _instead = "open the directory there with share=True, and make one of the same name"
 
     def __init__(self, core: DictCore[Any, Any], spec: LockSpec) -> None:
-        self._core, self._spec = core, spec
+        self._core = core
+        self._spec = spec
         self._permits = HeldPermits()
 
     _owner = staticmethod(threading.get_ident)

@@ -108,7 +108,8 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def __init__(self, core: DictCore[Any, V], held: Held, before_done: BeforeDone) -> None:
         """Raises `DecodingError` if this machine can't decode the value. The job is then given back."""
-        self._core, self._held = core, held
+        self._core = core
+        self._held = held
         request = held._request
         assert isinstance(request, JobRequest)
         self._request = request
@@ -198,7 +199,8 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _note_failure(self, reason: str | BaseException) -> None:
         """Have the job given back with the queue's backoff, and with the reason."""
-        spec, text = self._request.spec, error_text(reason, self._unrelated)
+        spec = self._request.spec
+        text = error_text(reason, self._unrelated)
         self._request.plan(Ending(GIVEN_BACK, text))
         if spec.backoff is None or self._is_last_attempt:
             return
@@ -228,7 +230,8 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _explain(self, waiter: Waiter, error: Exception, wait: bool) -> Steps[None]:
         """Record an error that the `with` block has raised after `give_back`."""
-        copy, text = self._core.copy, error_text(error, self._unrelated)
+        copy = self._core.copy
+        text = error_text(error, self._unrelated)
         applied = Pending(waiter)
         operation = cmd.SetJobError(self._request.name, self.number, self.attempts, text)
         copy.leases.submit_until_applied(operation, applied.finish)
@@ -267,7 +270,8 @@ class BaseJob(Unpicklable, Generic[V]):
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 
     def _wait_lost(self, waiter: Waiter, timeout: Seconds | None) -> Steps[bool]:
-        seconds, lost = inf if timeout is None else seconds_of(timeout, "timeout"), Pending(waiter)
+        seconds = inf if timeout is None else seconds_of(timeout, "timeout")
+        lost = Pending(waiter)
         try:
             self._core.copy.locks.call_when_lost(self._request, lost.finish)
             return self.lost.is_set() or (yield from lost.wait(seconds))
@@ -280,7 +284,8 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
         """`error` is the exception that the caller of `give_back` is handling."""
-        rest_ms, was_open = rest_of(delay), self._open
+        rest_ms = rest_of(delay)
+        was_open = self._open
         text = NO_REASON if count and self._is_last_attempt else None
         if error is not None and (count or isinstance(error, Exception)):  # a shutdown is not the job's error
             text = error_text(error, self._unrelated)
@@ -298,12 +303,15 @@ class BaseJob(Unpicklable, Generic[V]):
 
         Raises `LeaseLost` if the job was lost, or has been ended in another way.
         """
-        copy, request, how = self._core.copy, self._request, ending.state
+        copy = self._core.copy
+        request = self._request
+        how = ending.state
         if request.attempt is not RUNNING or not (self._open or self.lost.is_set()):
             self._check_ended(how)
             return
         self._check()
-        sent, operation = request.sent, request.ending(ending)
+        sent = request.sent
+        operation = request.ending(ending)
         request.note_sent(how)
         try:
             size = 64 if ending.error is None else ERROR_MAX
@@ -334,7 +342,8 @@ class BaseJob(Unpicklable, Generic[V]):
         ended = (self._request.sent or LOST) if state is RUNNING else state
         if ended != how:
             loss = self._core.copy.leases.recent_loss() if ended == LOST else ""
-            was, wanted = WORDS[ended], WORDS[how]
+            was = WORDS[ended]
+            wanted = WORDS[how]
             raise LeaseLost(f"job {self.number} was {was} before, and can't be {wanted} now{loss}") from None
 
     def __repr__(self) -> str:
@@ -471,7 +480,8 @@ class BaseQueue(Unpicklable, Generic[V]):
     ) -> None:
         """Raises `ValueError` or `TypeError` for invalid arguments."""
         core = d._core
-        self._core, self._prefix = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
+        self._core = core
+        self._prefix = core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
         attempts = "a positive number of attempts, or None for no limit"
         if max_attempts is not None and not number_of(max_attempts, "max_attempts", attempts):
             raise ValueError(f"max_attempts=0: must be {attempts}")
@@ -532,7 +542,8 @@ class BaseQueue(Unpicklable, Generic[V]):
         if limit is not None:
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
         check_state(state)
-        state, found = None if state is None else STATES[STATES.index(state)], []  # a subclass can't be sent
+        state = None if state is None else STATES[STATES.index(state)]  # a subclass can't be sent
+        found = []
         for row in self._core.keyspace.ask(Jobs(self._prefix, state, after, limit)).rows:
             job = row.job
             assert job is not None
@@ -552,7 +563,8 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _put(
         self, waiter: Waiter, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
     ) -> Steps[int]:
-        seconds, put = self._core.seconds(timeout), self._putting(value, priority, delay, unique)
+        seconds = self._core.seconds(timeout)
+        put = self._putting(value, priority, delay, unique)
         yield from adopting(waiter, self._prefix, True, seconds)
         number = yield from waiter.write(Prepared(put, len(put.value) + len(unique or "") + 64), seconds)
         assert isinstance(number, int)

@@ -65,7 +65,11 @@ class _Keeper:
     thread."""
 
     def __init__(self, core: DictCore[Any, Any], key: object, ttl: float) -> None:
-        self._copy, self._keyspace, self._key, self._name, self._ttl = core.copy, core.keyspace, key, brief(key), ttl
+        self._copy = core.copy
+        self._keyspace = core.keyspace
+        self._key = key
+        self._name = brief(key)
+        self._ttl = ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
         self._latest: Prepared | None = None
@@ -149,7 +153,9 @@ class _Keeper:
     def _has_vanished_after_takeover(self, lease: HeldLease) -> bool:
         """Check the key (rule 4)."""
         if self._exists():
-            self._seen_at, self._is_taken_over = self._copy.revision, not self._copy.lease_has_keys(lease.id)
+            revision = self._copy.revision
+            self._is_taken_over = not self._copy.lease_has_keys(lease.id)
+            self._seen_at = revision
             return False
         if self._seen_at is not None:
             self._is_taken_over = self._is_taken_over or self._may_have_been_set(self._seen_at)
@@ -199,7 +205,9 @@ class _Keeper:
                     self._refused(error, served)
                     return
             else:
-                self._stored, self._stored_with, self._is_taken_over = put, lease, result is False
+                self._stored = put
+                self._stored_with = lease
+                self._is_taken_over = result is False
                 self._seen_at = self._copy.revision
                 self._finish(None, served)
             self._advance_soon()
@@ -240,8 +248,11 @@ class BaseRegistration(Unpicklable, Generic[V]):
     _instead = "call register() there"
 
     def __init__(self, core: DictCore[Any, V], key: object, ttl: Seconds) -> None:
-        self._copy, self._timeout, self._operations = core.copy, core.timeout, core.operations
-        self._key, self._process = key, os.getpid()
+        self._copy = core.copy
+        self._timeout = core.timeout
+        self._operations = core.operations
+        self._key = key
+        self._process = os.getpid()
         self._keeper = _Keeper(core, key, ttl_of(ttl))
 
     @property

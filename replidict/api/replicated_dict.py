@@ -228,7 +228,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             other_secrets=secrets[1:],
             archive=None if archive is None else upload_location(archive, path),
         )
-        open_here, prefixes = opener(settings, codec, source), prefixes_to_copy(copy)
+        open_here = opener(settings, codec, source)
+        prefixes = prefixes_to_copy(copy)
         if share:
             runner: Runner = AttachedRunner(path, settings, codec, options, seconds, source, prefixes)
         elif prefixes is None:
@@ -350,7 +351,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             'hello'
         """
         check_kinds(options, codec, tls, False)
-        seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
+        seconds = seconds_of(timeout, "timeout")
+        members = addresses_of(addresses)
         security = credentials_of(members, tls, secret, insecure, token, options.require_encryption)
         runner = ConnectedRunner(members, security, codec, options, seconds, prefixes_to_copy(copy))
         d = cls.__new__(cls)
@@ -358,14 +360,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return d
 
     def _use(self, core: DictCore[K, V]) -> None:
-        self._core, self._runner = core, core.runner
+        self._core = core
+        self._runner = core.runner
         self._is_partial = core.copy.prefixes is not None
         # Plain reads are so fast that each attribute lookup counts.
-        self._map, self._decode, self._decode_quickly = (
-            core.keyspace.map,
-            core.codec.decode,
-            core.codec.decode_quickly,
-        )
+        self._map = core.keyspace.map
+        self._decode = core.codec.decode
+        self._decode_quickly = core.codec.decode_quickly
 
     if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
 
@@ -720,7 +721,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_page(prefix, after, limit)
         self._core.await_loaded()
-        keyspace, codec, decode = self._core.keyspace, self._core.codec, self._decode
+        keyspace = self._core.keyspace
+        codec = self._core.codec
+        decode = self._decode
         warn_of_pattern(keyspace, ..., prefix)
         if not versioned:
             pairs = page_without_records(codec, lambda most: keyspace.pairs(prefix, after, most, reverse)[1], limit)
@@ -820,11 +823,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.set("session/7", {"user": "alice"}, ttl=60)
             2
         """
-        core, modifiers, seconds = self._core, PLAIN, self._core.timeout
+        core = self._core
+        modifiers = PLAIN
+        seconds = self._core.timeout
         if not (
             ttl is None and lease is None and fence is None and timeout is None and keep_ttl is False
         ):  # most calls skip this
-            modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl), core.seconds(timeout)
+            modifiers = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl)
+            seconds = core.seconds(timeout)
         waiter = ThreadWaiter(core.copy)
         return waiter.run(core.operations.set(waiter, key, value, modifiers, seconds))  # type: ignore[no-any-return]
 
@@ -1404,7 +1410,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (40, 10, 2)
         """
         core = self._core
-        seconds, token = core.seconds(timeout), fence_of(fence, core)
+        seconds = core.seconds(timeout)
+        token = fence_of(fence, core)
         core.await_loaded()
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
@@ -1465,7 +1472,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (40, 10)
         """
         core = self._core
-        waiter, token = ThreadWaiter(core.copy), fence_of(fence, core)
+        waiter = ThreadWaiter(core.copy)
+        token = fence_of(fence, core)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         core.await_loaded()
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:

@@ -58,15 +58,20 @@ class BaseSchedule(Unpicklable):
         """Raises `ValueError`, `TypeError` or `EncodingError` for invalid arguments."""
         job = _prepare_job(prefix, name, priority, unique)
         self._loop = ScheduleLoop(core.copy, core.codec.codec, core.options, core.timeout, job, name, times)
-        self._name, self._when, self._process, self._timeout = name, times.text, os.getpid(), core.timeout
+        self._name = name
+        self._when = times.text
+        self._process = os.getpid()
+        self._timeout = core.timeout
         self._encode: Callable[[Any], bytes]
         self._make: Callable[[datetime], Any]
         if callable(value):
             check_takes(value, "schedule", "due")
-            self._make, self._encode = value, core.codec.encode
+            self._make = value
+            self._encode = core.codec.encode
         else:
             data = core.codec.encode(value)
-            self._make, self._encode = lambda due: data, bytes
+            self._make = lambda due: data
+            self._encode = bytes
         self._identity = id(core.copy), prefix, name
         self._puts = job, value if callable(value) else data
 
@@ -129,7 +134,8 @@ class Schedule(BaseSchedule):
         super().__init__(core, prefix, name, value, times, priority, unique)
         core.run(self._open_loop)
         self._core: object = core  # keeps the dict open until the schedule has ended
-        self._waiter, self._ended = ThreadWaiter(core.copy), Latch()
+        self._waiter = ThreadWaiter(core.copy)
+        self._ended = Latch()
         self._thread = threading.Thread(target=self._run, name=f"schedule {name}", daemon=True)
         self._thread.start()
 
@@ -157,7 +163,8 @@ class Schedule(BaseSchedule):
         self.close()
 
     def _run(self) -> None:
-        loop, waiter = self._loop, self._waiter
+        loop = self._loop
+        waiter = self._waiter
         try:
             while (due := waiter.run(loop.until_due(waiter))) is not None:
                 try:
@@ -169,5 +176,6 @@ class Schedule(BaseSchedule):
                 else:
                     waiter.run(loop.put(waiter, data))
         finally:
-            loop.stopping, self._core = True, None
+            loop.stopping = True
+            self._core = None
             self._ended.set()

@@ -67,7 +67,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def __init__(self, core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
         super().__init__(core, wake)
-        self.prefix, self._items = prefix, core.keyspace.whole.map
+        self.prefix = prefix
+        self._items = core.keyspace.whole.map
         self._seen: Series | None = None  # the numbering as last seen (rule 3)
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
@@ -128,7 +129,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
-        seen, series = self._seen, self._series()
+        seen = self._seen
+        series = self._series()
         if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
             self._seen = series
             return
@@ -150,7 +152,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             if item is None:
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
-        self.position, self._begun = number, True
+        self.position = number
+        self._begun = True
         return entry
 
     def _after_gap(self, number: int, last: int) -> Entry[V] | None:
@@ -179,8 +182,10 @@ class RemoteEntryReader(EntryReader[V]):
     @override
     def _begin(self, after: int | None) -> None:
         self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
-        self.position, self._is_placed = after or 0, False
-        self._page, self._rows = Answer(), dict[str, Item]()
+        self.position = after or 0
+        self._is_placed = False
+        self._page = Answer()
+        self._rows = dict[str, Item]()
         self._fetching: QueryRead | None = None
         self._has_raised = False  # whether the caller has seen the error of `_fetching`
         try:
@@ -218,7 +223,8 @@ class RemoteEntryReader(EntryReader[V]):
         if (fetching := self._fetching) is None or self._is_placed:
             return
         assert isinstance(fetching.query, ReadEntries)
-        copy, is_from_now = self._copy, fetching.query.since is not None
+        copy = self._copy
+        is_from_now = fetching.query.since is not None
         deadline = copy.clock() + copy.timeout
         while not (fetching.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
             yield ANSWER_TIME
@@ -240,7 +246,8 @@ class RemoteEntryReader(EntryReader[V]):
             self._fetch(fetching.query.since, linearizable=fetching.linearizable)
             return
         self._has_raised = fetching.error is not None
-        self._fetching, self._page = None, fetching.take()
+        self._page = fetching.take()
+        self._fetching = None
         self._rows = {key: row for row in self._page.rows if isinstance(key := decode_key(row.key), str)}
         if self._is_placed:
             return
@@ -248,7 +255,8 @@ class RemoteEntryReader(EntryReader[V]):
             is_from_start = fetching.query.since is None and not self.position
             self.position = self._oldest() - 1 if is_from_start else self._page.position
             self._reached = self._last() if self.position > self._last() else None
-            self._seen, self._is_placed = self._series(), True
+            self._seen = self._series()
+            self._is_placed = True
         else:
             self._fetch(linearizable=True)  # the node may just be lagging
 
@@ -292,7 +300,9 @@ class BaseStream(Unpicklable, Generic[V]):
     def __init__(self, d: HasCore[V], prefix: str, keep: int | None) -> None:
         """Raises `ValueError` for invalid arguments."""
         core = d._core
-        self._core, self._prefix, self._keep = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1)), keep
+        self._core = core
+        self._prefix = core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
+        self._keep = keep
         if keep is not None and number_of(keep, "keep", "a number of entries, or None for all") < 1:
             raise ValueError("keep=0: must be a number of entries, or None for all")
 
@@ -344,7 +354,8 @@ class BaseStream(Unpicklable, Generic[V]):
         """
         if limit is not None:
             limit = number_of(limit, "limit", "a number of entries, or None for all")
-        after, decode = number_of(after, "after", "the number of an entry, or 0"), self._core.codec.decode
+        after = number_of(after, "after", "the number of an entry, or 0")
+        decode = self._core.codec.decode
         if self._is_copied():
             found = self._copied(after, limit)
         else:
@@ -353,7 +364,8 @@ class BaseStream(Unpicklable, Generic[V]):
         return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
     def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:
-        seconds, data = self._core.seconds(timeout), self._core.codec.encode(value)
+        seconds = self._core.seconds(timeout)
+        data = self._core.codec.encode(value)
         yield from adopting(waiter, self._prefix, False, seconds)
         append = Prepared(cmd.Append(self._prefix, data, self._keep), len(self._prefix) + len(data))
         number = yield from waiter.write(append, seconds)

@@ -95,7 +95,8 @@ class Body:
         return self._reads.changed or []
 
     def __enter__(self) -> Self:
-        self._outer, self._outer_notice = running_body.get(), on_write.get()
+        self._outer = running_body.get()
+        self._outer_notice = on_write.get()
         running_body.set(self.state)
         on_write.set(self._notice_write)
         return self
@@ -168,7 +169,8 @@ class Line:
 
     def release(self) -> None:
         """Release the lock without waiting."""
-        held, self.held = self.held, None
+        held = self.held
+        self.held = None
         if held is not None:
             withdraw(held)
 
@@ -183,9 +185,11 @@ class Attempts:
         """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
         if most is not None and (isinstance(most, bool) or not isinstance(most, int) or most < 1):
             raise ValueError(f"attempts={brief(most)}: must be a positive number of calls, or None")
-        self._seconds, self._most = seconds, most
+        self._seconds = seconds
+        self._most = most
         self._copy = copy = waiter.copy
-        self._clock, self._rng = copy.clock, copy.consensus.rng
+        self._clock = copy.clock
+        self._rng = copy.consensus.rng
         self._deadline = self._clock() + seconds
         self._runs = 1
         self._conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
@@ -240,7 +244,8 @@ class Attempts:
             attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
             raise conflict(keys, f"so it was in {attempts}{within}, and nothing was written")
         if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
-            access, names = self._copy.access, map(lock_of, keys) if keys else [WHOLE, *self._prefix_locks_for(state)]
+            access = self._copy.access
+            names = map(lock_of, keys) if keys else [WHOLE, *self._prefix_locks_for(state)]
             self._wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
         self._runs += 1
         self._conflict = keys
@@ -265,7 +270,8 @@ class Attempts:
             left = until - self._clock()
             if left <= 0:
                 return False
-            asking, woken = line.asking, (yield min(left, LOCK_TTL))
+            asking = line.asking
+            woken = yield min(left, LOCK_TTL)
             if not (woken or asking or line.asking) and left > LOCK_TTL and first in line.waiting:
                 line.waiting.remove(first)  # the thread of `first` is stuck or was interrupted
         if line.held is None:

@@ -133,7 +133,9 @@ class Commit:
     """Collects the checks and writes of one command, and sends it. The arguments are validated as they are added."""
 
     def __init__(self, keyspace: Keyspace, codec: ValueCodec) -> None:
-        self._keyspace, self._codec, self._options = keyspace, codec, keyspace.options
+        self._keyspace = keyspace
+        self._codec = codec
+        self._options = keyspace.options
         self.checks: list[tuple[bytes, int | None]] = []
         self.writes: list[cmd.Write] = []
         self.whole: int | None = None
@@ -207,7 +209,8 @@ class Commit:
         return Prepared(fenced(operation, fence), self._size_of(operation))
 
     def _size_of(self, operation: cmd.Transact) -> int:
-        size, most = len(cmd.encode(operation)), self._options.max_command_bytes
+        size = len(cmd.encode(operation))
+        most = self._options.max_command_bytes
         if len(operation.writes) == 1:  # as for `set`, the value of a single write does not count towards the limit
             [write] = operation.writes
             most += sum(map(len, write.stored_values()))
@@ -250,7 +253,8 @@ class TransactionState:
 
     def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec) -> None:
         """Raises the error that stopped the node, if it has stopped."""
-        self.copy, self.keyspace = copy, keyspace.whole
+        self.copy = copy
+        self.keyspace = keyspace.whole
         self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Typing(Any))
         self.reads = ReadSet(self.keyspace) if copy.prefixes is None else RemoteReadSet(copy, self.keyspace)
         self.writes = OwnWrites()
@@ -304,7 +308,9 @@ class TransactionState:
     ) -> Steps[None]:
         """Commit the transaction after its body has ended. `before` is called just before the command is sent. Raises
         `TransactionConflict` if something that was read has changed, or any error of `Commit.send`."""
-        self.over, reads, has_writes = True, self.reads, self.has_writes
+        self.over = True
+        reads = self.reads
+        has_writes = self.has_writes
         try:
             if reads.changed is not None or (has_writes and reads.stale()):
                 raise conflict(reads.changed or [])
@@ -342,8 +348,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def __init__(
         self, state: TransactionState, keyspace: Keyspace | None = None, codec: ValueCodec | None = None
     ) -> None:
-        self._state, self._reads, self._own = state, state.reads, state.writes
-        self._keyspace, self._codec = keyspace or state.keyspace, codec or state.codec
+        self._state = state
+        self._reads = state.reads
+        self._own = state.writes
+        self._keyspace = keyspace or state.keyspace
+        self._codec = codec or state.codec
         self._prefix = self._keyspace.prefix
 
     @overload
@@ -408,9 +417,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if isinstance(prefix, Reversible) and (core := getattr(prefix, "_core", None)) is not None:
             if core.copy is not self._state.copy:
                 raise ReplidictError("the transaction and the sub-dict belong to different dicts: nothing was done")
-            keyspace, codec = core.keyspace, core.codec
+            keyspace = core.keyspace
+            codec = core.codec
         else:
-            keyspace, codec = self._keyspace.sub(prefix), self._codec  # type: ignore[arg-type]  # `sub` checks it
+            keyspace = self._keyspace.sub(prefix)  # type: ignore[arg-type]  # `sub` checks it
+            codec = self._codec
         return Transaction(self._state, keyspace, codec.for_view(keyspace, Typing(type, exact, keep_unknown)))
 
     @property
@@ -557,7 +568,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     def _page(self, prefix: str, after: str | None, reverse: bool, limit: int | None) -> list[tuple[str, Any]]:
         keyspace = self._keyspace
-        prefix, after = keyspace.full_prefix(prefix), None if after is None else keyspace.full_key(after)
+        prefix = keyspace.full_prefix(prefix)
+        after = None if after is None else keyspace.full_key(after)
 
         def wanted(key: Hashable) -> TypeGuard[str]:
             if type(key) is not str or not key.startswith(prefix):
@@ -597,7 +609,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._store(key, value, modifiers_of(ttl, lease, keep_ttl=keep_ttl))
 
     def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
-        data, full_key = self._codec.encode(value, key), self._keyspace.full_key(key) if self._prefix else key
+        data = self._codec.encode(value, key)
+        full_key = self._keyspace.full_key(key) if self._prefix else key
         encoded = self._reads.encoded(full_key)
         if self._codec.keeps_unknown:
             data = self._codec.over(self._value_of(key), data, key, value)
@@ -746,7 +759,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             TypeError: As for `ReplicatedDict.delete_many`.
             ReplidictError: The transaction has ended.
         """
-        listed, removed = keys_of(keys), 0
+        listed = keys_of(keys)
+        removed = 0
         if self._prefix:  # as in `Operations.delete_many`
             check_no_pairs(listed, self._value_of, self._codec.encode)
         for key in listed:
@@ -791,7 +805,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if ttl is not None and present is None:
             self.set(key, total, ttl=ttl)
         else:
-            data, is_typed = self._codec.encode(total, key), self._codec.converter is not None
+            data = self._codec.encode(total, key)
+            is_typed = self._codec.converter is not None
             # The state machine can't convert the stored number to a type, so it gets the sum.
             self._write(full_key, cmd.Rewrite(operation.key, data) if is_typed else operation, data)
         return total if self._codec.converter is None else self[key]

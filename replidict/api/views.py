@@ -77,7 +77,8 @@ class Items(ItemsView[K, V]):
 
     def __init__(self, mapping: Mapping[K, V], snapshot: Snapshot, decode: Decode) -> None:
         super().__init__(mapping)
-        self._snapshot, self._decode = snapshot, decode
+        self._snapshot = snapshot
+        self._decode = decode
 
     @override
     def __contains__(self, item: object) -> bool:
@@ -101,7 +102,8 @@ class Values(ValuesView[V]):
 
     def __init__(self, mapping: Mapping[Any, V], snapshot: Snapshot, decode: Decode) -> None:
         super().__init__(mapping)
-        self._snapshot, self._decode = snapshot, decode
+        self._snapshot = snapshot
+        self._decode = decode
 
     @override
     def __iter__(self) -> Iterator[V]:

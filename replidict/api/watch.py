@@ -111,7 +111,9 @@ class Reader(Generic[Given]):
 
         Raises the error that stopped the node, if it has stopped.
         """
-        self._copy, self._decode, self._wake = core.copy, core.codec.decode, wake
+        self._copy = core.copy
+        self._decode = core.codec.decode
+        self._wake = wake
         self._codec = core.codec
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
@@ -199,7 +201,9 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if after is not None:
             after = number_of(after, "after", "a revision, as `Watch.revision` and `set` return it")
         super().__init__(core, wake)
-        self._interest, self._resync, self._keyspace = interest, resync, core.keyspace
+        self._interest = interest
+        self._resync = resync
+        self._keyspace = core.keyspace
         self.wants_state = snapshot
         """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
         self._awaits_data = False  # whether the snapshot has to wait until a new member has the cluster's data
@@ -224,7 +228,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             except HistoryLost:
                 if not resync:
                     raise
-                self.wants_state, self._read_up_to = True, after
+                self.wants_state = True
+                self._read_up_to = after
         self.cursor = self._copy.cursor(interest, wake)
 
     @property
@@ -260,7 +265,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             except HistoryLost:
                 if not self._resync:
                     raise
-                self.wants_state, self._reached = True, None
+                self.wants_state = True
+                self._reached = None
         if self._state is not None:
             return self._snapshot(*self._state)
         if found is None:
@@ -299,7 +305,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return True
 
     def _replace_placeholder(self) -> None:
-        placeholder, self.cursor = self.cursor, self._copy.cursor(self._interest, self._wake)
+        placeholder = self.cursor
+        self.cursor = self._copy.cursor(self._interest, self._wake)
         self._is_early = False
         placeholder.close()
         if self._is_closed:  # perhaps by another thread, which has found the placeholder
@@ -414,7 +421,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                     events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
                 except DecodingError:
                     if self._resync:
-                        self._state, self.wants_state = None, True
+                        self._state = None
+                        self.wants_state = True
                         if self._is_outdated(key, item, revision):
                             return None
                     raise
@@ -459,7 +467,8 @@ class BaseIterator(Unpicklable, Generic[Given]):
     _reader: Reader[Given]
 
     def __init__(self, core: DictCore[Any, Any], waiter: Waiter) -> None:
-        self._copy, self._waiter = core.copy, waiter
+        self._copy = core.copy
+        self._waiter = waiter
         self._core: object = core
         """Keeps the dict open until `close` is called."""
 

@@ -67,8 +67,11 @@ logger = Logger(__name__)
 GRACE = 30.0
 """The default for `grace`, in seconds."""
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
+SHORTEST_PAUSE = 0.1
 """How long a slot waits after its request for a job has failed, in seconds. The pause doubles with each failure."""
+
+LONGEST_PAUSE = 5.0
+"""The longest such pause, in seconds."""
 
 SIGNAL_POLL = 0.25
 """How often `work` and `stop` wake up, in seconds. Python runs signal handlers in the main thread, but doesn't wake
@@ -170,7 +173,10 @@ class BaseWorker(Unpicklable):
         if not number_of(concurrency, "concurrency", jobs):
             raise ValueError(f"concurrency=0: must be {jobs}")
         self._grace = seconds_of(grace, "grace")
-        self._queue, self._core, self._handler, self._name = queue, queue._core, handler, queue._spec.name
+        self._queue = queue
+        self._core = queue._core
+        self._handler = handler
+        self._name = queue._spec.name
         self._core.copy.check_access(Touch("entries", self._name))
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
@@ -242,7 +248,8 @@ class BaseWorker(Unpicklable):
         return None
 
     def _take(self, slot: Slot) -> Steps[Any]:
-        waiter, pause = slot.waiter, SHORTEST_PAUSE
+        waiter = slot.waiter
+        pause = SHORTEST_PAUSE
         while True:
             try:
                 if not waiter.copy.is_readable:
@@ -286,7 +293,8 @@ class BaseWorker(Unpicklable):
 
     def _log_outage(self, error: Exception) -> None:
         """Log that a request for a job has failed, once a minute for all slots together."""
-        now, last = self._core.copy.clock(), self._warned_at
+        now = self._core.copy.clock()
+        last = self._warned_at
         if last is None or now - last >= INTERVAL:
             self._warned_at = now
             logger.warning("the worker of %r got no job, and tries again until it gets one: %s", self._name, error)
@@ -322,7 +330,8 @@ class BaseWorker(Unpicklable):
         """Queue the request for the next job (rule 2). Returns whether this call has queued one."""
         if self._stopping or slot.ahead:
             return False
-        locks, spec = self._core.copy.locks, self._queue._spec
+        locks = self._core.copy.locks
+        spec = self._queue._spec
         request = locks.request(spec, slot.waiter.wake)
         try:
             locks.ask(request, spec, True, later=True)
@@ -367,7 +376,8 @@ class BaseWorker(Unpicklable):
     def _leave(self, slot: Slot) -> None:
         """Call this when the thread or task of a slot ends."""
         self._drop_ahead(slot)
-        slot.held, slot.over = None, True
+        slot.held = None
+        slot.over = True
         self._begin_stop()
 
     def _drop_ahead(self, slot: Slot) -> None:
@@ -387,7 +397,8 @@ class BaseWorker(Unpicklable):
         self._drop_ahead(slot)
         if (held := slot.held) is None:
             return False
-        slot.abandoned, request = True, held._request
+        slot.abandoned = True
+        request = held._request
         assert isinstance(request, JobRequest)
         return self._core.copy.locks.take_back(request, request.ending(UNTRIED), STOPPED)
 

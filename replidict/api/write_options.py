@@ -45,7 +45,8 @@ def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | 
     if (copy := fence._copy) is not core.copy:
         if not core.copy.status().cluster_id:  # a connected process that has not reached its cluster yet
             core.await_loaded()
-        theirs, ours = copy.status(), core.copy.status()
+        theirs = copy.status()
+        ours = core.copy.status()
         # All dicts without a network have the same cluster id.
         if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
             raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")

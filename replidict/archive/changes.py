@@ -35,7 +35,9 @@ class KeyHistory:
         self, wanted: Callable[[Hashable], bool], report: Callable[[StoredVersion], None], codec: Codec
     ) -> None:
         """`wanted` is called with canonical keys."""
-        self._wanted, self._report, self._codec = wanted, report, codec
+        self._wanted = wanted
+        self._report = report
+        self._codec = codec
         self._replay: Replay | None = None
         self.gaps: list[str] = []
         """Says where changes may be missing."""
@@ -72,7 +74,8 @@ class KeyHistory:
 
     def _jump_to(self, source: Contents, base: SnapshotFile, progress: Progress) -> Replay:
         """Continue from a snapshot, and report how it differs from the state before the gap or the restore."""
-        known, before = {}, None
+        known = {}
+        before = None
         if (old := self._replay) is not None:
             known = {key: (item.key, item.revision) for key, item in old.items.items() if self._wanted(key)}
             before = old.revision

@@ -30,7 +30,8 @@ from replidict.errors import StorageError
 from replidict.protocol.peer_messages import Entry
 
 MAGIC = b"replidict log 1\n"
-_PLAIN, _COMPRESSED = b"p", b"z"
+_PLAIN = b"p"
+_COMPRESSED = b"z"
 
 _SQLITE_HEADER = struct.Struct(">16sH10xI")  # the magic string, the page size, and the number of pages
 
@@ -97,7 +98,9 @@ def listing(names: Iterable[str]) -> Files:
     found = Files([], [])
     for name in names:
         if match := _NAME.fullmatch(name):
-            first, second, seconds = int(match[1]), int(match[2]), parse_time(match[3])
+            first = int(match[1])
+            second = int(match[2])
+            seconds = parse_time(match[3])
             if match[4] == "db":
                 found.snapshots.append(SnapshotFile(name, first, second, seconds))
             else:
@@ -137,7 +140,8 @@ def encode_segment(entries: Sequence[Entry], uploader: Owner | None = None) -> t
     the local history."""
     plain = bytearray()
     _encode_into(entries, plain)  # unlike `encode`, this doesn't crash if memory runs out
-    kind, body = _PLAIN, memoryview(plain)
+    kind = _PLAIN
+    body = memoryview(plain)
     if uploader is not None:
         kind = _COMPRESSED
         body = memoryview(zlib.compress(plain, zlib.Z_BEST_SPEED) + " ".join(uploader).encode())

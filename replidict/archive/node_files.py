@@ -30,7 +30,9 @@ from replidict.storage.damage import FAILURES
 
 logger = Logger(__name__)
 
-SNAPSHOTS, HISTORY, COMMITTED = "snapshots", "history", "committed"
+SNAPSHOTS = "snapshots"
+HISTORY = "history"
+COMMITTED = "committed"
 
 LOCATION = "archive-location"
 
@@ -73,15 +75,18 @@ def automatic_name(revision: int, seconds: float, extra: bool) -> str:
 def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     """Return the automatic snapshots in a node's directory, oldest first, each with the id of the node that took it.
     Raises `OSError`."""
-    folder, found = directory / SNAPSHOTS, []
+    folder = directory / SNAPSHOTS
+    found = []
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
                 with closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1&mode=ro", uri=True)) as db:
                     metadata = schema.read_metadata(schema.metadata_rows(db))
-                index, node_id = metadata["applied"].index, metadata["origin"].node_id
+                index = metadata["applied"].index
+                node_id = metadata["origin"].node_id
             except (KeyError, schema.Damage, *FAILURES):
-                index, node_id = UNREADABLE, ""
+                index = UNREADABLE
+                node_id = ""
             found.append(
                 (SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, int(match[1]), parse_time(match[2])), node_id)
             )

@@ -82,10 +82,12 @@ class Replay(StateMachine):
         self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress = no_progress, limit: int = _NEVER
     ) -> None:
         """`limit` is the last revision to be made. Raises `StorageError` if the snapshot can't be read."""
-        self._limit, self._revision = limit, 0
+        self._limit = limit
+        self._revision = 0
         super().__init__(codec, _NEVER)
         loaded = 0 if base is BEGINNING else 0.5
-        self.source, self._report = source, share_of(progress, loaded, 1)
+        self.source = source
+        self._report = share_of(progress, loaded, 1)
         try:
             state, self.term = source.load(base, share_of(progress, 0, loaded))
         except StorageError as error:
@@ -196,8 +198,10 @@ class Replay(StateMachine):
 
     def _apply_entry(self, entry: Entry) -> None:
         if (stamp := stamp_of(entry.command)) is not None:
-            self.stamp, self.epoch = stamp, stamp.time - stamp.cluster_ms / 1000
-        before, level = self._revision, self.level
+            self.stamp = stamp
+            self.epoch = stamp.time - stamp.cluster_ms / 1000
+        before = self._revision
+        level = self.level
         try:
             self.apply(entry.index, entry.command)
         finally:
@@ -293,7 +297,8 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
 
 def _index_at(source: Contents, seconds: float) -> int | None:
     """Return the last index at a time (rule 3), or None if that is unknown."""
-    index, is_known = source.last_index, seconds >= time.time()
+    index = source.last_index
+    is_known = seconds >= time.time()
     later = next((file for file in source.segments if file.time > seconds), None)
     if later is not None:
         doubtful: Stamp | None = None  # the writes of this second, which follow `index`, may be too late
@@ -326,7 +331,8 @@ def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None
     parts: dict[int, list[SnapshotFile]] = {}
     for file in source.snapshots:
         parts.setdefault(source.reach(file.index), []).append(file)
-    has, current = [], 0
+    has = []
+    current = 0
     for last, files in parts.items():
         current = files[-1].revision
         if ended is not None and ended.applied_index == last:

@@ -43,7 +43,8 @@ def restore(
         if parts_of(Folder(path)) or any(listing(os.listdir(path))):
             raise StorageError(f"{path} is an archive, and a node in it would hide that. Give an empty directory")
     if when is None and (backup := backup_at(location)):
-        revision, origin = snapshot.restore(backup, path, address, progress), snapshot.describe(backup).origin
+        revision = snapshot.restore(backup, path, address, progress)
+        origin = snapshot.describe(backup).origin
         assert origin is not None
         saved = f"as saved at {local_time(dt.datetime.fromisoformat(origin.taken_at).timestamp())}"
         return Restored(str(backup), describe_state(revision, origin.cluster_id, saved))

@@ -143,7 +143,8 @@ class Contents:
 
     def __init__(self, place: ArchivePlace, files: Files) -> None:
         """Raises `StorageError` if there are no files."""
-        self.place, self.name = place, str(place)
+        self.place = place
+        self.name = str(place)
         self.earlier: list[Contents] = []
         """The parts of the clusters that this one was restored or recovered from, oldest first."""
         self.owner = owner_named(self.name)
@@ -172,11 +173,13 @@ class Contents:
 
     def entries(self, after: int, last: int) -> Iterator[list[Entry]]:
         """Yield the entries up to `last`, which must not be beyond `reach(after)`, one segment at a time."""
-        segments, at = self.segments, 0
+        segments = self.segments
+        at = 0
         while after < last:
             best = segments[at]
             while at < len(segments) and segments[at].first <= after + 1:
-                best, at = max(best, segments[at], key=lambda file: file.last), at + 1
+                best = max(best, segments[at], key=lambda file: file.last)
+                at = at + 1
             yield self.read(best)[after + 1 - best.first : last + 1 - best.first]
             after = best.last
 
@@ -227,7 +230,8 @@ class _NodeContents(Contents):
     """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._tail = path, list[Entry]()
+        self._path = path
+        self._tail = list[Entry]()
         self._table: Loaded | None = None
         file = path / FILE_NAME
         if not file.exists():
@@ -238,7 +242,8 @@ class _NodeContents(Contents):
             self.damage = find_damage(path)
             with ExitStack() as ends:
                 db = self._connect(ends)
-                files, owner = self._read(db), _owner_of(db)
+                files = self._read(db)
+                owner = _owner_of(db)
         except (KeyError, TypeError, schema.Damage, *FAILURES) as error:
             text = f"{file}: can't be read: {error}"
             if not is_damage(error):
@@ -247,7 +252,8 @@ class _NodeContents(Contents):
                     "this file"
                 ) from error
             self.damage = Finding(text, may_lack_writes=True)
-            files, owner = self._history_alone(), Owner()
+            files = self._history_alone()
+            owner = Owner()
             if not any(files):
                 raise StorageError(
                     f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
@@ -295,7 +301,8 @@ class _NodeContents(Contents):
         # Read the mark before the log, and list the segments after it, so that the log has what either leaves out.
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
-        start, applied = metadata["log_start"].index, metadata["applied"]
+        start = metadata["log_start"].index
+        applied = metadata["applied"]
         try:
             committed = self._committed(db, metadata, marked)
         except sqlite3.Error as error:
@@ -356,7 +363,8 @@ class _NodeContents(Contents):
     def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
         if file.name != FILE_NAME:
             return super().load(file, progress)
-        table, self._table = self._table, None  # a replay changes the state, so it can be used only once
+        table = self._table
+        self._table = None  # a replay changes the state, so it can be used only once
         if table is not None:
             return table
         try:

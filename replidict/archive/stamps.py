@@ -68,7 +68,9 @@ class Stamper:
 
     def __init__(self, store: Store, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
         """`cluster_ms` returns the cluster's time."""
-        self._store, self._cluster_ms, self._wall_clock = store, cluster_ms, wall_clock
+        self._store = store
+        self._cluster_ms = cluster_ms
+        self._wall_clock = wall_clock
         self._term = 0  # the term of the last stamp
         self._stamp = Stamp(0.0, 0.0, 0.0, 0)
         self._last = self._second = 0.0  # when the last write was appended, and when its second began
@@ -80,18 +82,22 @@ class Stamper:
         if command[0] > _PLAIN:  # its sender has added elements, which must not pass for a stamp
             command = cmd.encode(cmd.decode(command))
         now = self._wall_clock()
-        previous, self._last = self._last, now
+        previous = self._last
+        self._last = now
         if previous <= now < self._second + 1 and term == self._term:
             return command
         # The file's level rises before the state's. A new cluster's rises only after its first write.
         if self._store.format.level < LEVEL and self._store.pins.met_older:
             return command
-        cluster_ms, unadjusted = self._cluster_ms(), 0.0
+        cluster_ms = self._cluster_ms()
+        unadjusted = 0.0
         if term != self._term:
             previous = 0.0
         else:
             expected = self._stamp.time + (cluster_ms - self._stamp.cluster_ms) / 1000
             if now < previous or now < expected - SET_BACK:
                 unadjusted = max(previous, expected)
-        self._term, self._second, self._stamp = term, floor(now), Stamp(now, previous, unadjusted, cluster_ms)
+        self._term = term
+        self._second = floor(now)
+        self._stamp = Stamp(now, previous, unadjusted, cluster_ms)
         return stamped(command, self._stamp)

@@ -121,7 +121,10 @@ class Uploader:
         self, archive: ArchivePlace, origin: UploadOrigin, options: Options, now: Callable[[], float] = time.time
     ) -> None:
         """`now` is the wall clock."""
-        self._archive, self._origin, self._options, self._now = archive, origin, options, now
+        self._archive = archive
+        self._origin = origin
+        self._options = options
+        self._now = now
         self._part: ArchivePlace | None = None  # None until the archive was listed
         self._files = Files([], [])
         self._end = 0  # the last entry in the part
@@ -190,7 +193,8 @@ class Uploader:
     def _survey(self) -> None:
         """Find out what this cluster's part has, and withdraw `reached` unless that confirms it."""
         self.forget()
-        before, is_confirmed = self._end, False
+        before = self._end
+        is_confirmed = False
         try:
             part, self._sizes, is_first = self._find_part()
             self._find_damage(part)
@@ -219,7 +223,8 @@ class Uploader:
         with self._request():
             parts = parts_of(self._archive)
         facts = self._origin.facts()
-        identity, cluster_id = facts.identity[:ID_LENGTH], facts.cluster_id[:ID_LENGTH]
+        identity = facts.identity[:ID_LENGTH]
+        cluster_id = facts.cluster_id[:ID_LENGTH]
         own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
         if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
             raise StorageError(
@@ -253,7 +258,8 @@ class Uploader:
         self._intact_sizes = {name: size for name, size in self._intact_sizes.items() if name in self._sizes}
         self._written &= self._sizes.keys()
         # Another member may have replaced a damaged file, so each one is looked at again.
-        suspects, self._damaged = self._damaged, set()
+        suspects = self._damaged
+        self._damaged = set()
         snapshots, segments = listing(self._sizes)
         for segment in segments:
             if segment.name in suspects or self._has_wrong_size(segment.name, self._sizes[segment.name]):
@@ -345,10 +351,12 @@ class Uploader:
         while self._end < until:
             if not (entries := self._read(self._end, until, SEGMENT_BYTES)):
                 return False
-            file, size = self._write_segment(entries), sum(len(entry.command) for entry in entries)
+            file = self._write_segment(entries)
+            size = sum(len(entry.command) for entry in entries)
             is_next = bool(self._small) and self._small[-1][0].last == self._end
             self._small = [*(self._small if is_next else ()), (file, size)] if size < SEGMENT_BYTES / 2 else []
-            self._end, self._log_bytes = file.last, self._log_bytes + size
+            self._end = file.last
+            self._log_bytes = self._log_bytes + size
         return True
 
     def _read(self, after: int, last: int, limit: float) -> list[Entry]:
@@ -356,7 +364,8 @@ class Uploader:
         entries: list[Entry] = []
         while after < last and limit > 0 and (more := self._origin.entries_after(after)):
             entries += (more := more[: last - after])
-            after, limit = more[-1].index, limit - sum(len(entry.command) for entry in more)
+            after = more[-1].index
+            limit = limit - sum(len(entry.command) for entry in more)
         return entries
 
     def _write_segment(self, entries: list[Entry]) -> SegmentFile:
@@ -415,7 +424,9 @@ class Uploader:
             if self._is_whole:
                 self._append(made.index)
             self._write(name, made.index, made.path, made.size)
-        self._end, self._is_whole, self._log_bytes = made.index, True, 0
+        self._end = made.index
+        self._is_whole = True
+        self._log_bytes = 0
         self._rests_until = -inf
         self._note_gap()
 
@@ -476,7 +487,8 @@ class Uploader:
 
     def _oldest_needed(self, part: ArchivePlace) -> int:
         """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
-        retain, snapshots = self._options.archive_retain, self._files.snapshots
+        retain = self._options.archive_retain
+        snapshots = self._files.snapshots
         old = [
             file for file in snapshots if file.time + 1 <= self._now() - retain and _expired(self._files, file.index)
         ]
@@ -498,7 +510,8 @@ def _tag_of(name: str) -> str:
 
 def _since_snapshot(files: Files) -> list[SegmentFile]:
     """Return the segments that a restore of the latest state reads, in order."""
-    base, merged = files.snapshots[-1].index if files.snapshots else 0, set(_merged(files, inf))
+    base = files.snapshots[-1].index if files.snapshots else 0
+    merged = set(_merged(files, inf))
     return sorted(file for file in files.segments if file.last > base and file.name not in merged)
 
 
@@ -510,7 +523,8 @@ def _names_at(files: Files, index: int) -> list[str]:
 
 def _gaps(files: Files) -> list[tuple[int, int]]:
     """Return the ranges that the log lacks after the oldest snapshot, each as the index before it and its last."""
-    gaps, reached = [], files.snapshots[0].index if files.snapshots else 0
+    gaps = []
+    reached = files.snapshots[0].index if files.snapshots else 0
     if any(file.first == 1 for file in files.segments):
         reached = 0
     end = files.end
@@ -531,7 +545,8 @@ def _expired(files: Files, base: int) -> list[str]:
 
 def _merged(files: Files, before: float) -> list[str]:
     """Return the segments whose entries are all in another one, which ends before the time `before` (rule 5)."""
-    found, reached = [], 0
+    found = []
+    reached = 0
     for file in sorted(files.segments, key=lambda file: (file.first, -file.last, file.name)):
         if file.last <= reached:
             found.append(file.name)

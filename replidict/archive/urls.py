@@ -139,7 +139,8 @@ class _FileSystem:
             raise ValueError(
                 "the URL of an archive must be a str like 's3://bucket/dict', with one protocol and a path"
             )
-        self.protocol, self.shown = match[1], shown(url)
+        self.protocol = match[1]
+        self.shown = shown(url)
         _import_driver(self.protocol, self.shown)
         given = _query(match[4])
         self._options = {name: _parse_option(name, text) for name, text in given.items()}
@@ -149,7 +150,8 @@ class _FileSystem:
         self._hidden = sorted({form for text in hidden if len(text) > 3 for form in (text, unquote(text))}, key=len)
         self._url = url[: match.end(3)]
         if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
-            self._url, self._options = self.shown, self._options | {"key": unquote(user), "secret": unquote(password)}
+            self._url = self.shown
+            self._options = self._options | {"key": unquote(user), "secret": unquote(password)}
         elif user and self.protocol in SFTP:  # fsspec would not decode them
             self._url = self.shown
             self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
@@ -187,7 +189,8 @@ class _FileSystem:
         return self._credentials != _aws_settings()
 
     def _disconnect(self) -> None:
-        opened, self._opened = self._opened, None
+        opened = self._opened
+        self._opened = None
         if opened is not None and self.protocol in SFTP:
             opened[0].close()
 
@@ -207,7 +210,8 @@ class _FileSystem:
                 asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
-            kind, text = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError, describe_error(error)
+            kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+            text = describe_error(error)
         if kind is OSError and self._is_worth_replacing():
             self._disconnect()
         for hidden in reversed(self._hidden):
@@ -242,7 +246,8 @@ class RemoteFolder(ArchivePlace):
 
     def __init__(self, system: _FileSystem, folder: str = "") -> None:
         """`folder` is empty for the URL itself, and otherwise begins with a slash."""
-        self._system, self._folder = system, folder
+        self._system = system
+        self._folder = folder
 
     @override
     def __str__(self) -> str:

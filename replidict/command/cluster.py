@@ -129,7 +129,8 @@ def members(client: Client, as_json: bool) -> None:
     if node.waiting_for is not None:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     answer = client.request(msg.GetMembersRequest)
-    found, changes = answer.members, node.member_changes
+    found = answer.members
+    changes = node.member_changes
     if as_json:
         print_json({
             "members": [dataclasses.asdict(member) for member in found],
@@ -326,7 +327,8 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
                     runs = pool.map(run, clients[:count], range(count), repeat(name), repeat(began + seconds))
                     took = sorted(1000 * second for each in runs for second in each) or [1000 * seconds]
                     per_second = len(took) / (time.perf_counter() - began)
-                    p50, p99 = took[len(took) // 2], took[len(took) * 99 // 100]
+                    p50 = took[len(took) // 2]
+                    p99 = took[len(took) * 99 // 100]
                     found.append(Measured(name, count, per_second, p50, p99, took[-1]))
                     show(len(found) / len(plan))
         finally:

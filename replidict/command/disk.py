@@ -383,7 +383,8 @@ def _print_warnings(node: Inspected) -> None:
 
 
 def _print_consequences(found: Survivors) -> None:
-    voters, missing = len(found.furthest.members.voters), found.missing
+    voters = len(found.furthest.members.voters)
+    missing = found.missing
     click.echo()
     if missing:
         click.echo(f"Missing here: {len(missing)} of {counted(voters, 'voter')}, {' '.join(missing)}")

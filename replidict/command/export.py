@@ -75,7 +75,8 @@ def export(client: Client, prefix: str) -> None:
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.
-    out, begin = Output(), json.dumps(BEGIN) + "\n"
+    out = Output()
+    begin = json.dumps(BEGIN) + "\n"
     with progress("Export", hidden=is_terminal(sys.stdout)) as show:
         for part in client.stream(msg.ExportRequest, prefix):
             out.write((begin + "".join(map(line_of, part.entries))).encode())

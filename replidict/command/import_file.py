@@ -114,12 +114,16 @@ class Checked:
             if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
                 ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
             entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails), wall_ms)
-            length, weight = entry.size, weight_of(key) if has_token else 1
+            length = entry.size
+            weight = weight_of(key) if has_token else 1
             if batch and (keys + weight > BATCH or size + length > BATCH_BYTES):
                 yield batch
-                batch, size, keys = [], 0, 0
+                batch = []
+                size = 0
+                keys = 0
             batch.append(entry)
-            size, keys = size + length, keys + weight
+            size = size + length
+            keys = keys + weight
         if batch:
             yield batch
 

@@ -184,7 +184,9 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
     amount = read(by, True)
     if type(amount) not in (int, float):
         raise click.UsageError(f"{brief(by)} is not a number")
-    name, data, nothing = encode_key(read(key, literal_key)), encode(amount), encode(0)
+    name = encode_key(read(key, literal_key))
+    data = encode(amount)
+    nothing = encode(0)
     result = client.request(msg.IncrementRequest, name, data, nothing)
     if as_json:
         print_json(_member("value", result.value))

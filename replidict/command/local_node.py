@@ -44,7 +44,8 @@ class LocalNode:
     def __init__(self, path: str, options: Options) -> None:
         """`options` are those of the URL. Raises `UnreachableError` if there is no dict, or `StorageError` if it can't
         be read."""
-        self.path, self._options = directory.absolute(path), options
+        self.path = directory.absolute(path)
+        self._options = options
         try:
             self._owner = os.stat(self.path / directory.FILE_NAME).st_uid
         except (FileNotFoundError, NotADirectoryError):
@@ -59,7 +60,8 @@ class LocalNode:
 
     def address_to_use(self, timeout: float, protection: Mapping[str, Any]) -> str | None:
         """Return the node's address if the command has to use the network, and None otherwise (rule 1)."""
-        address, has_token = self._identity.address, "token" in protection
+        address = self._identity.address
+        has_token = "token" in protection
         if address == NO_NETWORK:
             self._check_access(has_token)
             return None

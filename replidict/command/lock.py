@@ -45,11 +45,23 @@ if sys.platform == "win32":
 else:
     from replidict.command.process_group import ProcessGroup, WatchdogEnded
 
-BUSY, NOT_EXECUTABLE, NOT_FOUND = 75, 126, 127
-"""The exit statuses that only this command has. 75 is `EX_TEMPFAIL`, and the last two are those of a shell."""
+BUSY = 75
+"""The exit status if the lock is not free. It is `EX_TEMPFAIL`."""
 
-START_BEFORE, TERMINATE_AT, KILL_AT = 0.5, 0.7, 1 - CLOCK_DRIFT
-"""Fractions of the ttl (rule 1). The command is not started if the last renewal is older than `START_BEFORE`."""
+NOT_EXECUTABLE = 126
+"""A shell's exit status for a command that can't be executed."""
+
+NOT_FOUND = 127
+"""A shell's exit status for a command that doesn't exist."""
+
+START_BEFORE = 0.5
+"""The command is not started if the last renewal is older than this fraction of the ttl (rule 1)."""
+
+TERMINATE_AT = 0.7
+"""The fraction of the ttl without a renewal after which the command is asked to end."""
+
+KILL_AT = 1 - CLOCK_DRIFT
+"""The fraction of the ttl without a renewal after which the command is killed."""
 
 SHORTEST_TTL = 0.1
 """With a shorter ttl, a lock may expire each time before the command can start."""

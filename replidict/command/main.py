@@ -287,7 +287,8 @@ class _Commands(click.Group):
             try:
                 return super().invoke(ctx)
             except click.NoSuchOption as error:
-                command, option = ctx.invoked_subcommand, error.option_name
+                command = ctx.invoked_subcommand
+                option = error.option_name
                 if command in ("keys", "export") and option == "--prefix":  # other commands have this option
                     hint = f"the prefix is an argument: {command} PREFIX"
                 elif command == "set" and not error.possibilities:

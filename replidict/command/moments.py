@@ -42,7 +42,8 @@ class _Unclear(Exception):
 
 def parse_moment(text: str, now: dt.datetime | None = None) -> When:
     """Return the revision or the time that a text means. Raises `click.BadParameter` with the reason otherwise."""
-    text, now = " ".join(text.split()), now or dt.datetime.now(dt.UTC)
+    text = " ".join(text.split())
+    now = now or dt.datetime.now(dt.UTC)
     try:
         if re.fullmatch(r"0\d[0-5]\d", text):
             raise _Unclear(f"is ambiguous: write {text[:2]}:{text[2:]} for the time, or {int(text)} for the revision")
@@ -80,7 +81,8 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
         if re.search(r"(^|[ T])\d\d?(:\d\d)?[.,]\d", text):
             raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")
         raise ValueError(text)
-    hour, name = int(match["hour"]), match["zone"] or ""
+    hour = int(match["hour"])
+    name = match["zone"] or ""
     if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(text)

@@ -136,7 +136,8 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         if "token_file" in rest and (token := _token_in_use(rest.pop("token_file"))) is not None:
             command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
             return
-        tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_files)
+        tls = _tls(cert, cert_key, ca, names)
+        secret = _secret(secret_files)
         command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
 
     return wrapped

@@ -68,7 +68,8 @@ class ProcessGroup:
             stack.callback(adopt_orphans, False)
             # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
             self._strangers = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
-            (their_orders, orders), (self._reports, their_reports) = os.pipe(), os.pipe()
+            their_orders, orders = os.pipe()
+            self._reports, their_reports = os.pipe()
             stack.callback(os.close, self._reports)
             self._orders = stack.enter_context(open(orders, "wb", buffering=0))
             self._watchdog = _start_watchdog(their_orders, their_reports)
@@ -154,7 +155,8 @@ class ProcessGroup:
     def follow_stop(self, may_continue: Callable[[], bool]) -> None:
         """If `poll` has found the command stopped, give it the terminal or stop this process too (rules 3 and 4). Then
         let the command continue, provided that `may_continue` returns True."""
-        number, self._stopped_by = self._stopped_by, None
+        number = self._stopped_by
+        self._stopped_by = None
         if number is None or number not in (signal.SIGTSTP, *FOR_TERMINAL):
             return
         had_terminal = self._take_terminal_back()

@@ -109,7 +109,10 @@ class _Listing:
     """The output of `history`. It is gathered in a file, because it can be long, and a read may have to begin again."""
 
     def __init__(self, lines: IO[str], wanted: Callable[[Hashable], bool], of_keys: bool, as_json: bool) -> None:
-        self._lines, self._wanted, self._of_keys, self._as_json = lines, wanted, of_keys, as_json
+        self._lines = lines
+        self._wanted = wanted
+        self._of_keys = of_keys
+        self._as_json = as_json
         self.last: StoredVersion | None = None
 
     def read(self, source: Contents, progress: Progress) -> list[str]:

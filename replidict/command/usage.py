@@ -60,7 +60,8 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     ]
     print_table(["prefix", "keys", "size", "share", "quota"], rows)
     if rest := found[ROWS_MAX:]:
-        keys, used = sum(each.keys for each in rest), sum(each.used_bytes for each in rest)
+        keys = sum(each.keys for each in rest)
+        used = sum(each.used_bytes for each in rest)
         click.echo(f"and {len(rest):,} more, with {counted(keys, 'key')} and {size(used)}: --json lists them all")
 
 

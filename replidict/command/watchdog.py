@@ -170,10 +170,12 @@ def main(orders: int, reports: int) -> None:
     """Run the watchdog. It has inherited the descriptors, the signal mask and the ignored signals for the command."""
     mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
     ignored = {number for number in (signal.SIGINT, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
-    parent, has_descendants = os.getppid(), adopt_orphans()
+    parent = os.getppid()
+    has_descendants = adopt_orphans()
     for pipe in orders, reports:
         os.set_inheritable(pipe, False)
-    (woken, wake), lifeline = os.pipe(), os.pipe()
+    woken, wake = os.pipe()
+    lifeline = os.pipe()
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)

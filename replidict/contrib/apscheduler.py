@@ -133,8 +133,10 @@ class ReplidictJobStore(BaseJobStore):
             del arguments["path"]
         if (given is None) != bool(arguments):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-        self._prefix, self._pickle = prefix, pickle
-        self._leader, self._ttl = leader, ttl
+        self._prefix = prefix
+        self._pickle = pickle
+        self._leader = leader
+        self._ttl = ttl
         self._arguments = arguments and {"copy": [prefix], **with_files(arguments)}
         # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
         self._d: ReplicatedDict[str, Any] = open_dict(**self._arguments) if arguments else getattr(given, "sync", given)
@@ -168,7 +170,8 @@ class ReplidictJobStore(BaseJobStore):
         self._shut_down.clear()
         if not self._open or must_reconnect(self._d):
             self._d.close()
-            self._d, self._open = open_dict(**self._arguments), True
+            self._d = open_dict(**self._arguments)
+            self._open = True
         if scheduler is None:
             return
         self._watch = self._d.watch(prefix=self._prefix, resync=True)
@@ -188,7 +191,8 @@ class ReplidictJobStore(BaseJobStore):
         # The scheduler holds this lock from finding a due job until it has stored the job's next run time. If another
         # scheduler took over in between, it would run the job again.
         with self._scheduler._jobstores_lock:
-            d, is_running = self._d, self._in_use and self._scheduler.state == STATE_RUNNING
+            d = self._d
+            is_running = self._in_use and self._scheduler.state == STATE_RUNNING
             if self._leadership is not None and (not is_running or self._candidate_in is not d):
                 self._leadership.stop()
                 self._leadership = None
@@ -355,7 +359,8 @@ class ReplidictJobStore(BaseJobStore):
             raise DecodingError(f"the job {key!r} is stored as a pickle: ReplidictJobStore(pickle=True) reads it", key)
         job = Job.__new__(Job)
         job.__setstate__(state | {"next_run_time": stored["next_run_time"]})
-        job._scheduler, job._jobstore_alias = self._scheduler, self._alias
+        job._scheduler = self._scheduler
+        job._jobstore_alias = self._alias
         return job
 
     # -- writing ------------------------------------------------------------------------------------------------------

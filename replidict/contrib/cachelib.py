@@ -163,7 +163,8 @@ class ReplidictCache(BaseCache):
     @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
         self._ensure_quota(mapping)
-        entries, made = self._entries, {key: self._key(key) for key in mapping}
+        entries = self._entries
+        made = {key: self._key(key) for key in mapping}
         with self._refusing():
             failed = entries.store({made[key]: self._stored(mapping[key]) for key in made}, self._ttl(timeout))
             for key in made:

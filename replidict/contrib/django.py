@@ -58,8 +58,11 @@ from replidict.contrib.settings import linearizable_of, settings_of
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
-PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
-"""The default key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
+PLAIN = "django.cache/"
+"""The default key prefix."""
+
+PICKLED = "django.cache.pickle/"
+"""The default key prefix of caches with the option `pickle`."""
 
 CACHED_DB = "django.contrib.sessions.cached_db"
 """The key prefix of sessions that are also in the database. Importing it from Django would need the app `sessions`."""
@@ -223,7 +226,8 @@ class ReplidictCache(BaseCache):
     @guarded
     def _store(self, data: Mapping[Any, Any], timeout: Any, version: int | None) -> list[Any]:
         """Store entries, and return the keys that could not be stored."""
-        entries, keys = self._entries, {self.make_and_validate_key(key, version): key for key in data}
+        entries = self._entries
+        keys = {self.make_and_validate_key(key, version): key for key in data}
         pairs = {made: self._stored(data[key]) for made, key in keys.items()}
         if (ttl := self._ttl(timeout)) != 0:
             self._make_room(keys)
@@ -238,7 +242,9 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        made, ttl, stored = self.make_and_validate_key(key, version), self._ttl(timeout), self._stored(value)
+        made = self.make_and_validate_key(key, version)
+        ttl = self._ttl(timeout)
+        stored = self._stored(value)
         if ttl != 0:
             self._make_room({made: key})
         with self._refusing:
@@ -257,7 +263,8 @@ class ReplidictCache(BaseCache):
     @guarded
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically (rule 2). The key keeps its timeout."""
-        made, entries = self.make_and_validate_key(key, version), self._entries
+        made = self.make_and_validate_key(key, version)
+        entries = self._entries
         with before_a_write():
             if not delta or made not in (seen := entries.read([made])):
                 seen = entries.read([made], linearizable=True)  # this read decides the answer
@@ -324,7 +331,9 @@ class ReplidictCache(BaseCache):
     def _cull(self, keys: Mapping[str, Any]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""
-        entries, most, own = self._entries, self._max_entries, self._own
+        entries = self._entries
+        most = self._max_entries
+        own = self._own
         if (count := len(entries.d.sub(own))) < most:
             return
         spared = self._spared(own, sessions=not any(map(_is_session, keys.values())))

@@ -125,7 +125,9 @@ class EntriesRead:
 
     def __init__(self, keys: list[str], deadline_keys: dict[str, str], found: Found) -> None:
         """`deadline_keys` has the second keys that were read, by their entries' keys."""
-        self._keys, self._deadline_keys, self._found = keys, deadline_keys, found
+        self._keys = keys
+        self._deadline_keys = deadline_keys
+        self._found = found
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return an entry's value, or `default` if it is absent or overdue."""
@@ -146,7 +148,8 @@ class EntriesRead:
 
     def seconds_left(self, key: str) -> float | None:
         """Return the seconds until an entry expires by either clock, or None if it is absent or has no timeout."""
-        deadline, left = self._deadline_of(key), self.ttl(key)
+        deadline = self._deadline_of(key)
+        left = self.ttl(key)
         return left if deadline is None or left is None else max(min(left, deadline - time.time()), 0.0)
 
     def expiry(self, key: str) -> float:
@@ -187,7 +190,8 @@ class TimedEntries:
     """
 
     def __init__(self, d: ReplicatedDict[str, Any], timeout: float | None = None) -> None:
-        self.d, self._timeout = d, timeout
+        self.d = d
+        self._timeout = timeout
         self._dated = DatedWrites(d, timeout)
 
     @property
@@ -292,7 +296,8 @@ class TimedEntries:
                 return dict.fromkeys(values, error)
         else:
             return {}
-        pairs, half = [*values.items()], len(values) // 2  # one large value must not keep the others out
+        pairs = [*values.items()]
+        half = len(values) // 2  # one large value must not keep the others out
         return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
 
     async def aput(self, values: Mapping[str, Any], ttl: float | None) -> None:
@@ -344,7 +349,8 @@ class TimedEntries:
         An existing counter is changed without a transaction, so that concurrent increments don't conflict.
         """
         with before_a_write():
-            has_one_key, seen = self._has_one_key(), self.read([key])
+            has_one_key = self._has_one_key()
+            seen = self.read([key])
             if (
                 not has_one_key
                 and key not in seen
@@ -365,7 +371,8 @@ class TimedEntries:
         """See `increment`."""
         a = self.d.aio
         with before_a_write():
-            has_one_key, seen = await self._ahas_one_key(), await self.aread([key])
+            has_one_key = await self._ahas_one_key()
+            seen = await self.aread([key])
             if (
                 not has_one_key
                 and key not in seen
@@ -429,7 +436,9 @@ class TimedEntries:
     def _create(self, t: Transaction[str, Any], key: str, value: int, ttl: float | None) -> bool:
         """Store a counter if there is none. Returns whether there was none."""
         if key in t:
-            found, counter = t.versioned(self.deadline_key(key)), t.versioned(key)  # no round trip between the two ttls
+            # No round trip between the two ttls.
+            found = t.versioned(self.deadline_key(key))
+            counter = t.versioned(key)
             if not (counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()):
                 return False
         t.set_many(self._with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))

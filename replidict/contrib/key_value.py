@@ -104,7 +104,8 @@ class ReplidictStore(
 
     def _keys(self, collection: str, keys: Iterable[str]) -> list[str]:
         """Convert a collection's keys to the keys that are used in the dict."""
-        d, part = self._opener(), self._part(collection)
+        d = self._opener()
+        part = self._part(collection)
         return [fitted(d, part, key) for key in keys]
 
     @property
@@ -150,7 +151,8 @@ class ReplidictStore(
 
     @guarded
     async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
-        entries, ttl = self._entries, ttl_of(timeout)
+        entries = self._entries
+        ttl = ttl_of(timeout)
         values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
         pairs = dict(zip(self._keys(collection, given), values, strict=True))
         try:
@@ -166,8 +168,10 @@ class ReplidictStore(
     @override
     @guarded
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
-        entries, stored = self._entries, set(self._keys(collection, keys))
-        a, seen = entries.d.aio, await entries.aread(stored, linearizable=True)
+        entries = self._entries
+        stored = set(self._keys(collection, keys))
+        a = entries.d.aio
+        seen = await entries.aread(stored, linearizable=True)
         overdue = sum(map(seen.is_overdue, stored))
         # Two commands, so that the deadlines are not counted. Both are sent at once.
         _, removed = await asyncio.gather(a.delete_many(entries.second_keys_to_delete(stored)), a.delete_many(stored))
@@ -208,7 +212,8 @@ class ReplidictStore(
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:
     """Return an entry, unless it has expired (rule 3)."""
-    left, value = seen.seconds_left(key), seen.get(key)
+    left = seen.seconds_left(key)
+    value = seen.get(key)
     if value is None:
         return None
     expires_at = None if left is None else dt.datetime.now(dt.UTC) + dt.timedelta(seconds=left)

@@ -124,7 +124,9 @@ class ReplidictStorage(
         except ValueError as error:
             raise _InvalidUrl(str(error)) from None
         prefix, timeout, linearizable = map(settings.pop, own)
-        self._prefix, self._timeout, self._linearizable = prefix, timeout, linearizable_of(linearizable)
+        self._prefix = prefix
+        self._timeout = timeout
+        self._linearizable = linearizable_of(linearizable)
         if sum(each is not None for each in (d, settings["path"], settings.get("connect"))) != 1:
             raise _InvalidUrl(f"{CHOICES}; or an open dict, d=")
         self._opener = opener(d, prefix, settings, linearizable)
@@ -156,7 +158,8 @@ class ReplidictStorage(
 
     def _sliding(self, key: str, expiry: int, now: float) -> tuple[str, str]:
         """Return the dict's keys for the previous and the current part of a sliding window."""
-        d, prefix = self._open(), f"{self._prefix}sliding/"
+        d = self._open()
+        prefix = f"{self._prefix}sliding/"
         previous, current = self.sliding_window_keys(key, expiry, now)
         return fitted(d, prefix, previous), fitted(d, prefix, current)
 
@@ -188,7 +191,8 @@ class ReplidictStorage(
 
     def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
-        now, step = time.time(), expiry / STEPS
+        now = time.time()
+        step = expiry / STEPS
         hits = _recent(t.get(self._moving(key), []), expiry, now)
         if sum(number for _, number in hits) + amount > limit:
             return False
@@ -280,7 +284,8 @@ class AsyncReplidictStorage(
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, linearizable=linearizable, **arguments)
-        self._timeout, self._opener = self._sync._timeout, self._sync._opener
+        self._timeout = self._sync._timeout
+        self._opener = self._sync._opener
 
     async def _open(self) -> AsyncDict[str, Any]:
         """Return the dict. If it is not open, open it in another thread, so that the event loop is not blocked."""
@@ -314,7 +319,8 @@ class AsyncReplidictStorage(
     @override
     @guarded
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        a, body = await self._open(), self._sync._acquire_moving
+        a = await self._open()
+        body = self._sync._acquire_moving
         with before_a_write():
             return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
 
@@ -327,7 +333,8 @@ class AsyncReplidictStorage(
     @override
     @guarded
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        a, body = await self._open(), self._sync._acquire_sliding
+        a = await self._open()
+        body = self._sync._acquire_sliding
         with before_a_write():
             return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
 

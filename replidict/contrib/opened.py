@@ -32,7 +32,8 @@ from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
 from replidict.runtime.paths import expand_home
 
-_SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
+_SIGNATURE = signature(ReplicatedDict)
+_CONNECT_SIGNATURE = signature(ReplicatedDict.connect)
 
 _NOT_BOTH = "give either a directory or connect=, not both: a connected dict has no directory"
 
@@ -140,7 +141,8 @@ def token_has_ended(d: ReplicatedDict[str, Any] | None) -> bool:
 
 def _identity_of(arguments: Mapping[str, Any]) -> Hashable:
     """Return what is equal for adapters that may share a connection. It shows no credentials."""
-    token, secret = arguments["token"], arguments["secret"]
+    token = arguments["token"]
+    secret = arguments["secret"]
     if token is None:
         return secret if isinstance(secret, SecretFiles) else None
     if isinstance(token, TokenFile):
@@ -170,10 +172,12 @@ def completed(
         bound = _CONNECT_SIGNATURE.bind(connect, **arguments)
         bound.apply_defaults()
         arguments = {"connect": listed(connect), **bound.kwargs}
-        place, identity = ",".join(map(str, arguments["connect"])), _identity_of(arguments)
+        place = ",".join(map(str, arguments["connect"]))
+        identity = _identity_of(arguments)
     else:
         _refuse_token(arguments)
-        place, identity = os.path.realpath(expand_home(path or "")), None
+        place = os.path.realpath(expand_home(path or ""))
+        identity = None
         bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
         bound.apply_defaults()
         arguments = bound.arguments
@@ -190,7 +194,8 @@ def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
     """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
     if (shared := _opened.get(source.key)) is None or shared.must_reopen:
         return None
-    present, arguments = shared.source, source.arguments
+    present = shared.source
+    arguments = source.arguments
     if present.arguments is not arguments and present.arguments != arguments:
         names = ", ".join(name for name in arguments if name != "token" and arguments[name] != present.arguments[name])
         if names:
@@ -249,7 +254,9 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
 
 def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
     timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), _close_replaced)
-    timer.args, timer.daemon, _replaced[timer] = [timer], True, d
+    timer.args = [timer]
+    timer.daemon = True
+    _replaced[timer] = d
     timer.start()
 
 
@@ -267,7 +274,8 @@ class Opener:
     a token may need for the adapter: its own, and then that of its second keys."""
 
     def __init__(self, source: ReplicatedDict[str, Any] | Source, writes: list[str]) -> None:
-        self._source, self._writes = source, writes
+        self._source = source
+        self._writes = writes
 
     def __call__(self) -> ReplicatedDict[str, Any]:
         """Return the dict. Opens it if it is not open."""
@@ -312,7 +320,8 @@ def opener(d: Any, prefix: str, settings: Mapping[str, Any], linearizable: bool 
     """
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
-    arguments, writes = dict(settings), [prefix] if linearizable is None else prefixes_of(prefix)
+    arguments = dict(settings)
+    writes = [prefix] if linearizable is None else prefixes_of(prefix)
     path = arguments.pop("path", None)
     if d is None and (path is not None or arguments.get("connect") is not None):
         source = completed(path, arguments, [prefix] if linearizable is None else copy_for(prefix, linearizable))

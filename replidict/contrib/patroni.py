@@ -108,7 +108,8 @@ class ReplidictDCS(AbstractDCS):
 
     def close(self) -> None:
         """Close the dict, as happens at exit. The next call opens it again."""
-        d, self._dict = self._dict, None
+        d = self._dict
+        self._dict = None
         if d is not None:
             d.close()
 
@@ -286,7 +287,8 @@ class ReplidictDCS(AbstractDCS):
     def touch_member(self, data: dict[str, Any]) -> bool:
         """Write this member's key, and return whether the write was confirmed. The call is not part of Patroni's time
         budget for the leader key, so it must not outlast the pause between two cycles."""
-        key, value = self.member_path, json.dumps(data, separators=(",", ":"))
+        key = self.member_path
+        value = json.dumps(data, separators=(",", ":"))
         return bool(self._try(lambda d, left: d.set(key, value, ttl=self._ttl, timeout=left()), self.loop_wait))
 
     @override

@@ -47,8 +47,11 @@ COUNTERS = {
 QUEUES_TIMEOUT = 1.0
 """How long a process without a full copy waits for the counts of the queues, and for the quotas, in seconds."""
 
-MAX_QUEUES, OTHER_QUEUES = 200, "(other)"
-"""How many queues have a label of their own, and the label of the sum of all others."""
+MAX_QUEUES = 200
+"""How many queues have a label of their own."""
+
+OTHER_QUEUES = "(other)"
+"""The label of the sum of all other queues."""
 
 MAX_QUOTAS = 200
 """How many quotas have a label of their own."""

@@ -79,7 +79,8 @@ def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str) -> None:
 
 
 def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide: str, own: str) -> None:
-    wide, own = full_prefix(d, wide), full_prefix(d, own)
+    wide = full_prefix(d, wide)
+    own = full_prefix(d, own)
     _warn_once(
         d,
         f"the quota of {wide!r} evicts any key with that prefix, but the cache only needs one for {own!r}. If "

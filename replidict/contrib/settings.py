@@ -77,7 +77,8 @@ def settings_of(location: Location | None, arguments: Mapping[str, Any]) -> dict
 def dict_and_settings(d: Any, path: Location | None, **arguments: Any) -> tuple[Any, dict[str, Any]]:
     """Like `settings_of`, for an adapter whose first argument is an open dict or a URL. Also returns that dict."""
     if is_url(d) and path is None:
-        d, path = None, d
+        path = d
+        d = None
     return d, settings_of(path, arguments)
 
 

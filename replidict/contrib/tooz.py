@@ -46,8 +46,17 @@ from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import argument_of, parse_url
 
-GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
-"""`GROUPS` and `MEMBERS` are prefixes of keys in the dict. `LOCKS` and `LEADERS` are prefixes of the names of locks."""
+GROUPS = "tooz/groups/"
+"""The prefix of the keys of groups."""
+
+MEMBERS = "tooz/members/"
+"""The prefix of the keys of members."""
+
+LOCKS = "tooz/locks/"
+"""The prefix of the names of locks."""
+
+LEADERS = "tooz/leaders/"
+"""The prefix of the names of the locks that leaders hold."""
 
 TTL = 10.0
 """The default ttl of leases and locks, in seconds. The `timeout` option in the URL overrides it."""
@@ -112,7 +121,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 arguments[name] = given
         arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
         self._ttl = float(arguments.pop("timeout", TTL))
-        self._url, self._arguments = parsed_url, arguments  # tooz has merged the URL's query into the options
+        self._url = parsed_url
+        self._arguments = arguments  # tooz has merged the URL's query into the options
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
         """Keeps the held locks alive, because a lock is released when it is garbage-collected."""
@@ -191,7 +201,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
             try:
                 self._lease.check()
             except LeaseLost:
-                self._lease, self._rejoined = d.lease(self._ttl), False
+                self._lease = d.lease(self._ttl)
+                self._rejoined = False
             if not self._rejoined:
                 members = {_members(group_id, self._member_id): found for group_id, found in self._joined.items()}
                 d.set_many(members, lease=self._lease)
@@ -350,7 +361,9 @@ class ReplidictLock(locking.Lock):
 
     def __init__(self, d: Callable[[], ReplicatedDict[str, Any]], name: bytes, ttl: float, acquired: set[Lock]) -> None:
         super().__init__(name)
-        self._dict, self._ttl, self._acquired = d, ttl, acquired
+        self._dict = d
+        self._ttl = ttl
+        self._acquired = acquired
         self._in_cluster = _lock_name(LOCKS, name)
         self._held: deque[Lock] = deque()  # one per call to `acquire`; the thread that pops a lock releases it
 

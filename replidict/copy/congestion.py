@@ -23,8 +23,11 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
-QUEUEING, LONGEST_TARGET = 0.2, 1.0
-"""How long batches should wait in the cluster at most, and the limit of the target (rule 2), in seconds."""
+QUEUEING = 0.2
+"""How long batches should wait in the cluster at most, in seconds."""
+
+LONGEST_TARGET = 1.0
+"""The limit of the target (rule 2), in seconds."""
 
 PATIENT = 10.0
 """From this timeout on, the limit of the target is twice as long, for a cluster or a network that has become slow."""
@@ -35,8 +38,11 @@ SMALL_BYTES = 4 * 1024
 STEP_BYTES = 1024
 """Added to each new size limit, so that competing processes end up with equal shares."""
 
-FASTEST_GROWTH, UNNOTICED = 8, QUEUEING / 4
-"""The largest factor by which batches grow, and the delay in seconds that such a jump may add to each (rule 1)."""
+FASTEST_GROWTH = 8
+"""The largest factor by which batches grow (rule 1)."""
+
+UNNOTICED = QUEUEING / 4
+"""The delay that such a jump may add to each batch, in seconds."""
 
 SAMPLES = 9
 """The expected latency is the median of this many batches. A single stall delays less than half of them."""
@@ -45,8 +51,11 @@ SPARE = 0.1
 """The share of its timeout that a write must have left, besides twice the expected latency. If the process has been
 behind for less than the timeout, as after an outage, it is this share of that time."""
 
-STALL, MOST_SPARE = 1.0, 0.3
-"""A short timeout gets a larger share, up to `MOST_SPARE`, so that its writes survive a stall of `STALL` seconds."""
+STALL = 1.0
+"""A short timeout gets a larger share, so that its writes survive a stall of this many seconds."""
+
+MOST_SPARE = 0.3
+"""The largest such share."""
 
 BARELY = 1.25
 """A write of a single burst must have this many times the expected latency left (rule 5)."""

@@ -133,7 +133,9 @@ class DictCopy(ABC):
     def __init__(
         self, machine: StateMachine, consensus: Consensus, level: Level, options: Options, wake: Callable[[], None]
     ) -> None:
-        self.machine, self.consensus, self.clock = machine, consensus, consensus.clock
+        self.machine = machine
+        self.consensus = consensus
+        self.clock = consensus.clock
         self.history = History(machine, options.history_entries, options.history_bytes)
         self.statistics = Statistics(consensus.clock)
         self.proposals = Proposals(consensus, options, wake, level, self.statistics, self.slow_link)

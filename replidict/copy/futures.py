@@ -47,9 +47,11 @@ CALLBACKS_WITHIN = 10.0
 """How long `join` waits for callbacks to finish, in seconds. There must be a limit, because a callback may itself be
 waiting for something that the caller of `close` holds, such as a lock."""
 
-BACKLOG_BYTES, FUTURE_BYTES = 32 * 1024 * 1024, 2048
-"""How much memory unanswered writes may take, and how much each takes besides its key and value. So there are at most
-16,384 of them."""
+BACKLOG_BYTES = 32 * 1024 * 1024
+"""How much memory unanswered writes may take."""
+
+FUTURE_BYTES = 2048
+"""How much memory a write takes besides its key and value. So at most 16,384 writes are unanswered."""
 
 CHECK_BYTES = BACKLOG_BYTES // 16
 """`submit` waits until there is this much room, so that it needn't check, or sleep, for each write."""
@@ -67,10 +69,12 @@ class _WriteFuture(Future[Any]):
 
     def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
         super().__init__()
-        self._futures, self._asked = futures, False
+        self._futures = futures
+        self._asked = False
         self.set_running_or_notify_cancel()
         self.deadline = clock() + seconds
-        self._seconds, self._process = seconds, process_id()
+        self._seconds = seconds
+        self._process = process_id()
         self._dict = d  # keeps the dict open until the write is done
         self._answered = Latch()
         self.write: Write | None = Write(operation, size, self._on_answer, None, seconds)

@@ -78,7 +78,8 @@ class Ending(NamedTuple):
     counts: bool = True
 
 
-DONE, RETRY = Ending(FINISHED), Ending()
+DONE = Ending(FINISHED)
+RETRY = Ending()
 
 UNTRIED = Ending(rest_ms=UNSEEN)
 """Gives a job back as if it had never been taken."""

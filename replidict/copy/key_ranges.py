@@ -56,7 +56,9 @@ def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[in
     Calls `read` again if more than one log entry may have become visible in the meantime, so `read` must be quick.
     """
     while True:
-        settled, revision, readable = machine.settled, machine.revision, machine.readable
+        settled = machine.settled
+        revision = machine.revision
+        readable = machine.readable
         found = read()
         if machine.revision == revision and machine.readable is readable:
             return settled, found
@@ -66,7 +68,8 @@ def find_together(machine: StateMachine, keys: Sequence[Hashable]) -> list[Item 
     """Return the item of each key, or None, all from the same moment."""
     for _ in range(TRIES):
         _await_entry(machine)
-        settled, readable = machine.settled, machine.readable
+        settled = machine.settled
+        readable = machine.readable
         found = [*map(machine.find, keys)]
         if machine.revision == settled == machine.settled and machine.readable is readable:
             return found
@@ -78,7 +81,9 @@ def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | N
     moment. `find` looks the key up, in the whole dict or in a sub-dict. The item is None if the key is absent, and the
     time is None if the key doesn't expire."""
     for _ in range(PAUSES):
-        settled, revision, item = machine.settled, machine.revision, find(key)
+        settled = machine.settled
+        revision = machine.revision
+        item = find(key)
         deadline = None if item is None else machine.coordination.leases.deadline(item.position)
         if item is None or settled == revision == machine.revision or in_node_thread():
             break
@@ -158,13 +163,15 @@ def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find]
     for _ in range(TRIES):
         index = _index(machine)
         _await_entry(machine)
-        settled, readable = machine.settled, machine.readable
+        settled = machine.settled
+        readable = machine.readable
         readable.get("")  # raises if the node has stopped
         found = read(index, machine.find) if index is not None else None
         at_rest = machine.revision == settled == machine.settled and machine.readable is readable
         if at_rest and machine.key_index is index and found is not None:
             return settled, found
-    settled, held = machine.settled, machine.copy()
+    settled = machine.settled
+    held = machine.copy()
     if prefix:
         held = {key: item for key, item in held.items() if type(key) is str and key.startswith(prefix)}
     index = KeyIndex()

@@ -58,9 +58,12 @@ IDS = 2**24
 MENTION_FOR = 3600.0
 """For how many seconds a lease that was lost to a pause is mentioned in the errors of writes that are refused."""
 
-GIL_WAITS, LONG_GIL_WAIT = 100, 0.1
-"""A lease is at risk if its ttl is shorter than `GIL_WAITS` waits for the GIL, because a renewal may queue behind the
-node's other work. With waits of `LONG_GIL_WAIT` seconds, any lease is, because the node may lose its connections."""
+GIL_WAITS = 100
+"""A lease is at risk if its ttl is shorter than this many waits for the GIL, because a renewal may queue behind the
+node's other work."""
+
+LONG_GIL_WAIT = 0.1
+"""With waits of this many seconds, any lease is at risk, because the node may lose its connections."""
 
 OWNER = 0
 """The number of the only user of a lease that the program has requested with `lease()`."""
@@ -82,7 +85,9 @@ class HeldLease:
     """A lease that this process holds or has requested. `granted` is set once the cluster has granted it."""
 
     def __init__(self, lease: int, ttl: float, users: Users) -> None:
-        self.id, self.ttl, self.users = lease, ttl, users
+        self.id = lease
+        self.ttl = ttl
+        self.users = users
         self.count_from(-inf)
         self.granted = False
         self.asked: Write | None = None
@@ -119,7 +124,10 @@ class HeldLeases:
         self, consensus: Consensus, machine: StateMachine, proposals: Proposals, gil_wait: Callable[[], float]
     ) -> None:
         """`gil_wait` returns how long the node's thread has recently waited for the GIL, in seconds."""
-        self._consensus, self._machine, self._proposals, self._gil_wait = consensus, machine, proposals, gil_wait
+        self._consensus = consensus
+        self._machine = machine
+        self._proposals = proposals
+        self._gil_wait = gil_wait
         self._held: dict[int, HeldLease] = {}
         self._shared: dict[float, HeldLease] = {}  # the leases for locks, by ttl
         first = consensus.rng.getrandbits(62)
@@ -253,7 +261,8 @@ class HeldLeases:
 
     def _not_renewed(self, lease: HeldLease) -> str:
         """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
-        why, wait = "no renewal was acknowledged in time", self._gil_wait()
+        why = "no renewal was acknowledged in time"
+        wait = self._gil_wait()
         if wait < min(lease.ttl / GIL_WAITS, LONG_GIL_WAIT):
             return why
         return (
@@ -264,9 +273,11 @@ class HeldLeases:
     def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:
         """Handle a lease that this process has lost against its will (rule 7). `why` is the reason, unless a pause is.
         `revoke` is False if the log has already ended the lease."""
-        reason, has_keys = _why(lease, why), OWNER in lease.users
+        reason = _why(lease, why)
+        has_keys = OWNER in lease.users
         if lease.id in self._held:
-            lease.expired, lease.was_paused = True, reason is not why
+            lease.expired = True
+            lease.was_paused = reason is not why
             if lease.was_paused and lease.users:
                 self._lost_to_pause = self._consensus.clock(), reason
         if self._forget(lease, reason):
@@ -302,7 +313,8 @@ class HeldLeases:
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node
         has stopped."""
-        piece, rest = leases[:PIECE], leases[PIECE:]
+        piece = leases[:PIECE]
+        rest = leases[PIECE:]
         self.submit_until_applied(cmd.EndLeases(piece), (lambda: self.end(rest, done)) if rest else done)
 
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> None:
@@ -388,7 +400,8 @@ class HeldLeases:
                 for lease in paced(leases):
                     self.acknowledged(lease, sent)
 
-        self._renewing, self._asked_at = True, sent
+        self._renewing = True
+        self._asked_at = sent
         write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
         # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
         # extends leases that the cluster has already granted.

@@ -129,7 +129,9 @@ class LockRequest:
     """The reason shown in error messages if the lock is lost while its lease is still valid."""
 
     def __init__(self, name: str, number: int, woken: Callable[[], object]) -> None:
-        self.name, self.number, self.woken = name, number, woken
+        self.name = name
+        self.number = number
+        self.woken = woken
         self.answer = ASKED  # the cluster's answer; set by the node's thread only
         self.over = False
         self.token = 0
@@ -224,7 +226,9 @@ class LockRequests:
     thread may call the others."""
 
     def __init__(self, consensus: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
-        self._consensus, self._proposals, self._leases = consensus, proposals, leases
+        self._consensus = consensus
+        self._proposals = proposals
+        self._leases = leases
         self._requests: dict[int, LockRequest] = {}
         self.standing_of: Callable[[int, str | None], Standing] = partial(standing_in, machine)
         """Looks up a request, as `standing_in` does. A partial copy replaces this function."""
@@ -309,7 +313,8 @@ class LockRequests:
         """Release a lock if the program drops `owner` without releasing it."""
         # Unlike a finalizer, this callback runs no Python code, so Ctrl-C can't interrupt it.
         reference = _Owner(owner, self.dropped.append)
-        reference.number, request.owner = request.number, reference
+        reference.number = request.number
+        request.owner = reference
 
     def log_unreleased(self, request: LockRequest, seconds: float) -> None:
         """Log that a release was not applied within `seconds`."""
@@ -360,7 +365,8 @@ class LockRequests:
         if lost is not None:
             request.why = lost
             request.lost.set()
-        request.over, request.owner = True, None
+        request.over = True
+        request.owner = None
         # There is no lease yet if `ask` was interrupted.
         self._leases.drop_user(getattr(request, "lease", None), request.number)
         return True
@@ -419,7 +425,8 @@ class LockRequests:
             request.answer = WAITING
         else:
             assert isinstance(result, int)
-            request.token, request.answer = result, HELD
+            request.token = result
+            request.answer = HELD
         self._compare(request)  # a snapshot that was installed in the meantime may be newer than the answer
         request.woken()
 
@@ -436,10 +443,12 @@ class LockRequests:
             return
         standing = self.standing_of(request.number, request.lock_name)
         request.learn(standing, self._leases)
-        token, waits = standing.token, standing.waits
+        token = standing.token
+        waits = standing.waits
         if token is not None:
             if state is WAITING:
-                request.token, request.answer = token, HELD
+                request.token = token
+                request.answer = HELD
                 request.woken()
         elif request.finishing:
             self.forget(request)

@@ -75,7 +75,8 @@ class Waker:
 
     def abandon(self) -> None:
         """Close the pipe in a forked child, where no other thread can write to it."""
-        ends, self._ends = self._ends, None
+        ends = self._ends
+        self._ends = None
         for end in ends or ():
             end.close()
 
@@ -94,8 +95,11 @@ class CopyThread(OwnThread):
         """`check` is called periodically and may raise `StorageError`. When the node stops, `ending` is called first,
         with the reason. Then the waiting calls fail, and finally `ended` is called."""
         super().__init__(self._run_node, f"{OWN_THREADS}{copy.consensus.address}")
-        self._copy, self._waker = copy, waker
-        self._ending, self._ended, self._check = ending, ended, check
+        self._copy = copy
+        self._waker = waker
+        self._ending = ending
+        self._ended = ended
+        self._check = check
         self._stopping = self._abandoned = False
         self.turns = 0
         """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
@@ -164,7 +168,9 @@ class CopyThread(OwnThread):
         return ClosedError("this ReplicatedDict is closed: open another one")
 
     def _step_until_stopped(self) -> None:
-        copy, waker, gil = self._copy, self._waker, self._copy.gil
+        copy = self._copy
+        waker = self._waker
+        gil = self._copy.gil
         poll = copy.consensus.poller.poll
         check_at = -inf
         while not self._stopping:

@@ -124,7 +124,9 @@ class Write:
         before: cmd.Operation | None = None,
         timeout: float = inf,
     ) -> None:
-        self.operation, self.size, self.done = operation, size, done
+        self.operation = operation
+        self.size = size
+        self.done = done
         self.timeout = timeout
         self.level = operation.level
         if type(operation) not in _CHECKED:
@@ -212,8 +214,12 @@ class Proposals:
         statistics: Statistics,
         slow_link: Callable[[], str | None],
     ) -> None:
-        self._consensus, self._options, self._wake = consensus, options, wake
-        self._level, self._statistics, self._slow_link = level, statistics, slow_link
+        self._consensus = consensus
+        self._options = options
+        self._wake = wake
+        self._level = level
+        self._statistics = statistics
+        self._slow_link = slow_link
         self._queue: deque[Write] = deque()
         self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
         self._leaving = count()
@@ -405,7 +411,8 @@ class Proposals:
 
     def _note_backlog(self, confirmed: _Batch) -> None:
         """Measure a batch behind which writes are queued, and refuse the oldest ones if they are too late (rule 10)."""
-        queue, now = self._queue, self._consensus.clock()
+        queue = self._queue
+        now = self._consensus.clock()
         with suppress(IndexError):  # raised once the queue is empty
             since = queue[0].since
             if len(queue) > 1:  # a renewal may have overtaken the oldest write
@@ -571,7 +578,9 @@ class Proposals:
     def _encode(self, batch: _Batch) -> bytes:
         assert self._session is not None
         acknowledged = next(iter(self._in_flight), batch.sequence) - 1
-        operations, size, timed = [], 0, False
+        operations = []
+        size = 0
+        timed = False
         for write in batch.writes:
             operations.append(write.operation)
             size += write.size
@@ -586,7 +595,8 @@ class Proposals:
             batch.command = self._encode(batch)
         if not self._consensus.forwarding.send(batch.command):
             return False
-        batch.sent_by, batch.sent_at = route, now
+        batch.sent_by = route
+        batch.sent_at = now
         return True
 
     def on_outcome(self, outcome: Outcome) -> None:
@@ -602,7 +612,8 @@ class Proposals:
     def _on_session(self, session: int) -> None:
         if self._session is None:
             self._congestion.round_trip = self._consensus.clock() - self._in_flight.pop(0).sent_at
-            self._session, self._sequence = session, 0
+            self._session = session
+            self._sequence = 0
         else:  # rule 9
             with suppress(ReplidictError):  # raised if the node has stopped
                 self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=True, is_call=False)
@@ -613,7 +624,8 @@ class Proposals:
             return  # the batch was in the log twice, and was answered the first time
         results = outcome.results
         if results is Refusal.GAP:
-            batch.sent_by, self.waiting = None, True
+            batch.sent_by = None
+            self.waiting = True
         elif results is Refusal.NO_SESSION:
             self.on_session_ended()
         elif isinstance(results, Refusal):
@@ -635,7 +647,8 @@ class Proposals:
             self._unacknowledged += results
             self._had_values = self._had_values or not {bytes, list}.isdisjoint(map(type, results))
             for write, result in zip(batch.writes, results, strict=False):
-                write.result, write.answered = result, True
+                write.result = result
+                write.answered = True
                 write.done()
             if self._queue:
                 self._note_backlog(batch)
@@ -667,7 +680,8 @@ class Proposals:
 
     def _refuse(self, writes: list[Write], error: ReplidictError) -> None:
         for write in writes:
-            write.error, write.answered = error, True
+            write.error = error
+            write.answered = True
             write.done()
 
     def refuse(self, failure: ReplidictError) -> None:

@@ -42,7 +42,8 @@ class Read:
     __slots__ = ("abandoned", "answered", "applied", "cluster_ms", "done", "error")
 
     def __init__(self, done: Callable[[], object], applied: bool = False) -> None:
-        self.done, self.applied = done, applied
+        self.done = done
+        self.applied = applied
         self.error: ReplidictError | None = None
         self.abandoned = self.answered = False
         self.cluster_ms = 0
@@ -50,7 +51,8 @@ class Read:
 
     def answer(self, error: ReplidictError | None = None) -> None:
         """Let the read continue, or make it fail with `error`."""
-        self.error, self.answered = error, True
+        self.error = error
+        self.answered = True
         self.done()
 
 
@@ -64,7 +66,8 @@ class QueryRead(Read):
     def __init__(self, done: Callable[[], object], query: Query, linearizable: bool = False) -> None:
         """Encodes the query in the caller's thread, where an error does not stop the copy."""
         super().__init__(done)
-        self.query, self.linearizable = query, linearizable
+        self.query = query
+        self.linearizable = linearizable
         try:
             self.encoded = encode_query(query)
         except (ValueError, TypeError, OverflowError) as error:
@@ -104,7 +107,8 @@ class Reads:
 
     def __init__(self, consensus: Consensus, coordination: CoordinationState, wake: Callable[[], None]) -> None:
         self._coordination = coordination
-        self._consensus, self._wake = consensus, wake
+        self._consensus = consensus
+        self._wake = wake
         self.new: deque[Read] = deque()
         """Reads for which no read index has been requested yet."""
         self._asked: dict[int, list[Read]] = {}

@@ -149,7 +149,8 @@ class Statistics:
         for each in self._intervals.copy():
             took = each.took.copy()
             if number - each.number < INTERVALS:
-                p50, p99 = _percentile(took, 0.5), _percentile(took, 0.99)
+                p50 = _percentile(took, 0.5)
+                p99 = _percentile(took, 0.99)
                 counted.append(Counted(max(number - each.number, 0), each.after - each.before, p50, p99))
         elections = [Election(term, address, max(now - at, 0.0)) for term, address, at in self._elections.copy()]
         known = min(number - self._first + 1, INTERVALS)

@@ -49,7 +49,8 @@ class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
 
 
 _decode_groups = msgspec.msgpack.Decoder(list[_Group]).decode
-_encode_lines, _decode_lines = msgspec.json.Encoder().encode_lines, msgspec.json.Decoder(_Group).decode_lines
+_encode_lines = msgspec.json.Encoder().encode_lines
+_decode_lines = msgspec.json.Decoder(_Group).decode_lines
 
 
 def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
@@ -80,7 +81,8 @@ def _count(
 ) -> Iterator[_Group]:
     """Yield subtotals. If there are many prefixes, each may have several."""
     weigh_key, expiry_bytes = machine.weights
-    expiring, jobs = machine.coordination.leases.expiring, machine.coordination.queues.jobs
+    expiring = machine.coordination.leases.expiring
+    jobs = machine.coordination.queues.jobs
     wanted = under if only is None else only
     recent: dict[str, _Group] = {}
     for key, item in _sharing_gil(items.items()):

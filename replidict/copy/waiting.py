@@ -175,14 +175,16 @@ class Waiter(ABC):
 
 def answer_of(copy: DictCopy, read: QueryRead, seconds: float) -> Steps[Answer]:
     """Wait for the answer to a query. Raises `ReadTimeout` if nothing of it arrives for `seconds`."""
-    deadline, rows = copy.clock() + seconds, 0
+    deadline = copy.clock() + seconds
+    rows = 0
     try:
         while not read.answered:
             if (yield max(deadline - copy.clock(), 0.0)) or read.answered:
                 continue
             if len(read.rows) == rows:
                 raise (not_current if read.linearizable else not_answered)(copy, seconds)
-            deadline, rows = copy.clock() + seconds, len(read.rows)
+            deadline = copy.clock() + seconds
+            rows = len(read.rows)
     finally:
         read.abandoned = True
     return read.take()
@@ -194,7 +196,8 @@ class Pending:
     __slots__ = ("_finished", "_waiter")
 
     def __init__(self, waiter: Waiter) -> None:
-        self._waiter, self._finished = waiter, False
+        self._waiter = waiter
+        self._finished = False
 
     def finish(self) -> None:
         """Wake the waiter."""
@@ -216,7 +219,9 @@ class ThreadWaiter(Waiter):
     __slots__ = ("_ended", "_lock")
 
     def __init__(self, copy: DictCopy) -> None:
-        self.copy, self._lock, self._ended = copy, WaitLock(), False
+        self.copy = copy
+        self._lock = WaitLock()
+        self._ended = False
         self._lock.acquire()
 
     @override

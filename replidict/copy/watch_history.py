@@ -170,7 +170,8 @@ class Waiters:
     def wake(self) -> None:
         """Wake the waiters that `find` and `find_all` have found."""
         if self._found:
-            found, self._found = self._found, []
+            found = self._found
+            self._found = []
             for waiter in found:
                 waiter.wake()
 
@@ -367,7 +368,8 @@ class Cursor:
 
         The node's thread calls `wake` when there are new changes. `close` calls it, too. It must not block or raise.
         """
-        self.interest, self.wake = interest, wake
+        self.interest = interest
+        self.wake = wake
         self.revision = after
         """The reader has seen all changes up to this revision."""
         self.first: int | None = None
@@ -375,7 +377,8 @@ class Cursor:
         number, and the cursor resets it to None."""
         self.closed = False
         """Whether the cursor was closed."""
-        self.history, self._process = history, process_id()
+        self.history = history
+        self._process = process_id()
         self._armed = False
         self._next: tuple[int, int] | None = (history.find(after), 0)
         """The piece and the item where the search continues, or None while the cursor is armed."""
@@ -397,7 +400,8 @@ class Cursor:
         while True:
             if self._next is None:
                 # Read `announced` first, because `follow` sets it last.
-                announced, first = self.history.announced, self.first
+                announced = self.history.announced
+                first = self.first
                 if first is None:
                     self.revision = max(self.revision, announced)
                     return None
@@ -427,11 +431,13 @@ class Cursor:
             following = None if found is None else (found.piece, found.start)
         except HistoryLost:
             pass  # the next read raises it again
-        self._next, self.revision = following, revision
+        self._next = following
+        self.revision = revision
 
     def _find_next(self, past: int, number: int, at: int) -> Found | None:
         """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
-        history, covers = self.history, self.interest.covers
+        history = self.history
+        covers = self.interest.covers
         while True:
             end = history.end
             while number < end:
@@ -446,9 +452,11 @@ class Cursor:
                             stop += 1
                         changes = [change for change in piece[start:stop] if covers(_place_of(change))]
                         return Found(revision, changes, number, start, stop)
-                number, at = number + 1, 0
+                number = number + 1
+                at = 0
             if self.first is not None:  # it was woken for changes that it has already read
-                self._armed, self.first = False, None
+                self._armed = False
+                self.first = None
             if self._armed:
                 return None
             history.waiters.arm(self)  # rule 3: now look again
@@ -475,18 +483,22 @@ class Tap:
         self, history: History, interest: Interest, wake: Callable[[], object], after: int, *, is_watch: bool
     ) -> None:
         """`wake` is called when `take` has something new, but only after the first call of `take`."""
-        self.interest, self.wake, self.closed = interest, wake, False
+        self.interest = interest
+        self.wake = wake
+        self.closed = False
         self.revision = after
         """The changes up to this revision were taken, or are not wanted."""
         self.first: int | None = history.find(after) if after >= history.oldest else -1
-        self._history, self._is_watch = history, is_watch
+        self._history = history
+        self._is_watch = is_watch
         history.waiters.opened[self] = None
         history.copying += not is_watch
 
     @property
     def has_lost(self) -> bool:
         """Whether changes were dropped that may be of interest, and have not been taken."""
-        history, first = self._history, self.first
+        history = self._history
+        first = self.first
         if first is None or self.revision >= history.oldest:
             return False
         return first < 0 or (first < history.end and not history.piece(first))
@@ -494,8 +506,12 @@ class Tap:
     def take(self) -> range | None:
         """Return the numbers of the pieces that may have new changes of interest, or None if some were dropped. In
         either case, continue with the next change."""
-        history, first, after, has_lost = self._history, self.first, self.revision, self.has_lost
-        self.first, self.revision = None, max(after, history.newest)
+        history = self._history
+        first = self.first
+        after = self.revision
+        has_lost = self.has_lost
+        self.first = None
+        self.revision = max(after, history.newest)
         history.waiters.arm(self)
         if first is None:
             return range(history.end, history.end)

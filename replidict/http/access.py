@@ -72,7 +72,10 @@ class Caller:
     def __init__(
         self, d: ReplicatedDict[Any, Any], log: LogThrottle, responses: Responses, token: TokenRecord | None
     ) -> None:
-        self._dict, self._log, self._responses, self._token = d, log, responses, token
+        self._dict = d
+        self._log = log
+        self._responses = responses
+        self._token = token
         self._under = core_of(d).keyspace.prefix
         self.token_id = None if token is None else token.id
 
@@ -145,9 +148,11 @@ class Guard:
     """ASGI middleware that lets only authorized requests through."""
 
     def __init__(self, app: ASGIApp, d: ReplicatedDict[Any, Any], token: str | None) -> None:
-        self._app, self._dict = app, d
+        self._app = app
+        self._dict = d
         self._token = None if token is None else token.encode()
-        self._log, self._responses = LogThrottle("HTTP"), Responses()
+        self._log = LogThrottle("HTTP")
+        self._responses = Responses()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass an authorized request on to the application, and refuse any other."""

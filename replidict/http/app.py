@@ -73,7 +73,9 @@ class _ShownMetrics:
     """The metrics of a node, without the queues and quotas that a caller may not read, and those of a registry."""
 
     def __init__(self, node: Collector, registry: CollectorRegistry, caller: Caller) -> None:
-        self._node, self._registry, self._caller = node, registry, caller
+        self._node = node
+        self._registry = registry
+        self._caller = caller
 
     def collect(self) -> Iterator[Metric]:
         yield from self._node._collect(self._caller.sees_prefix)
@@ -177,7 +179,9 @@ class Endpoints:
     """The endpoints for keys and values, and for the state of the node."""
 
     def __init__(self, d: ReplicatedDict[Any, Any], values: StoredValues) -> None:
-        self._dict, self._aio, options = d, for_serving(d).aio, options_of(d)
+        self._dict = d
+        self._aio = for_serving(d).aio
+        options = options_of(d)
         self._values = values
         self._max_key_bytes = options.max_key_bytes
         # An encoded value is up to 5 bytes longer than the body, because it includes the type and length.
@@ -219,7 +223,9 @@ class Endpoints:
             return Response(status_code=304, headers=_headers(seen.revision))
         if seen is None:
             raise _absent(key)
-        data, values, wary = seen.value, self._values, caller_of(request).wary
+        data = seen.value
+        values = self._values
+        wary = caller_of(request).wary
         body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), wary))
         caller_of(request).check_room()
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
@@ -227,7 +233,9 @@ class Endpoints:
 
     async def _put(self, request: Request, key: str) -> Response:
         parameters = parameters_of(request, {"timeout", "ttl", "type"})
-        timeout, ttl, parse = timeout_of(parameters), ttl_of(parameters), is_json(parameters)
+        timeout = timeout_of(parameters)
+        ttl = ttl_of(parameters)
+        parse = is_json(parameters)
         condition = condition_of(request)
         if {coding.lower() for coding in request.headers.getlist("Content-Encoding")} - {"identity"}:
             raise Problem(
@@ -283,7 +291,8 @@ class Endpoints:
         timeout = timeout_of(parameters_of(request, {"timeout"}))
         _refuse_condition(request)
         async with self._bodies.read(request, is_json=True) as body:
-            asked, caller = transaction_of(body), caller_of(request)
+            asked = transaction_of(body)
+            caller = caller_of(request)
             for compare in asked.compare:
                 caller.check_key(compare.key, writes=False)
             for operation in asked.operations:
@@ -295,9 +304,11 @@ class Endpoints:
     async def list(self, request: Request) -> Response:
         """GET /kv."""
         parameters = parameters_of(request, _READING | {"prefix", "limit", "after"})
-        reading, limit = reading_of(parameters), limit_of(parameters)
+        reading = reading_of(parameters)
+        limit = limit_of(parameters)
         caller = caller_of(request)
-        prefixes, after = caller.visible(parameters.get("prefix", "")), parameters.get("after")
+        prefixes = caller.visible(parameters.get("prefix", ""))
+        after = parameters.get("after")
         await catch_up(self._aio, *reading)
         body = await self._listing.run(lambda: self._page(prefixes, after, limit), reading.timeout)
         await caller.check_valid()
@@ -315,7 +326,8 @@ class Endpoints:
                 if len(found) < missing:
                     break
                 after = found[-1]
-        size, count = 0, 0
+        size = 0
+        count = 0
         while count < min(len(keys), limit) and size <= MAX_PAGE_BYTES:
             size += len(keys[count].encode())
             count += 1
@@ -333,7 +345,8 @@ class Endpoints:
         """GET /members."""
         parameters_of(request, set())
         members = map(caller_of(request).shown, await self._asking.run(self._dict.members, MEMBERS_WITHIN))
-        listed, tolerance = [dataclasses.asdict(member) for member in members], self._dict.status().failure_tolerance
+        listed = [dataclasses.asdict(member) for member in members]
+        tolerance = self._dict.status().failure_tolerance
         return JSONResponse({"members": listed, "failure_tolerance": tolerance})
 
     async def locks(self, request: Request) -> Response:
@@ -401,7 +414,9 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
     d = without_type(dict_of(d))
     values = StoredValues(d)
-    store, live, metrics = Endpoints(d, values), Live(d), Metrics(d)
+    store = Endpoints(d, values)
+    live = Live(d)
+    metrics = Metrics(d)
     page = StatusPage(asks_for_token=token is not None)
 
     @asynccontextmanager

@@ -147,7 +147,8 @@ class LimitedConnection(H11Protocol):
     @override
     def data_received(self, data: bytes) -> None:
         if self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]:  # a request begins
-            self._since, self._dropped = self.loop.time(), 0
+            self._since = self.loop.time()
+            self._dropped = 0
         if self._refused or (self._answered and self.conn.their_state is h11.SEND_BODY):
             self._dropped += len(data)
             if self._dropped > DROPPED_BYTES:
@@ -164,7 +165,8 @@ class LimitedConnection(H11Protocol):
 
     @override
     def on_response_complete(self) -> None:
-        self._since, self._dropped = self.loop.time(), 0
+        self._since = self.loop.time()
+        self._dropped = 0
         super().on_response_complete()  # begins the next request if it has arrived
         if self._request_complete and self._is_over:
             self.transport.close()

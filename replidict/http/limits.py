@@ -45,7 +45,8 @@ class Bodies:
     def __init__(self, max_bytes: int) -> None:
         """`max_bytes` is the maximum size of one body."""
         self._max_bytes = max_bytes
-        self._room, self._held = max(MIN_ROOM, 4 * max_bytes), Shares()
+        self._room = max(MIN_ROOM, 4 * max_bytes)
+        self._held = Shares()
 
     @asynccontextmanager
     async def read(self, request: Request, *, is_json: bool = False) -> AsyncIterator[bytes]:
@@ -55,7 +56,8 @@ class Bodies:
         announced = request.headers.get("Content-Length", "")
         if announced.isdigit() and int(announced) > self._max_bytes:
             raise self._too_large()
-        held, token_id = 0, acting_for.get()
+        held = 0
+        token_id = acting_for.get()
         try:
             chunks: list[bytes] = []
             try:
@@ -145,7 +147,8 @@ class Bulkhead:
 
     def __init__(self, name: str, threads: int, waiting: int) -> None:
         self._pool = Workers(f"replidict http {name}", threads)
-        self._room, self._places = threads + waiting, Shares()
+        self._room = threads + waiting
+        self._places = Shares()
 
     async def run(self, call: Callable[[], Returned], seconds: float) -> Returned:
         """Run `call` in a thread of the pool and return its result.
@@ -153,14 +156,16 @@ class Bulkhead:
         Errors from `call` propagate. Raises `Problem` if the queue is full or no thread becomes free within `seconds`
         (0 means no limit).
         """
-        deadline, token_id = clock() + seconds, acting_for.get()
+        deadline = clock() + seconds
+        token_id = acting_for.get()
 
         def begin() -> Returned:
             if seconds and clock() >= deadline:
                 raise Problem("busy", f"this request did not begin within {seconds:g} s: others are still in progress")
             return call()
 
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        done = asyncio.Event()
 
         def wake() -> None:
             with suppress(RuntimeError):  # the event loop is closed

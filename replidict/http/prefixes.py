@@ -14,8 +14,11 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.runtime.threads import clock
 from replidict.status import Quota, Usage
 
-COUNTED_MAX, SHOWN_MAX = 1000, 12
-"""How many of the largest prefixes are kept, and how many of them a caller gets. It also gets that many quotas."""
+COUNTED_MAX = 1000
+"""How many of the largest prefixes are kept."""
+
+SHOWN_MAX = 12
+"""How many prefixes a caller gets, and how many quotas."""
 
 PAUSE_FACTOR = 50
 """Counting goes through all keys. The next count waits this many times as long as the last one took."""
@@ -36,7 +39,9 @@ class LargestPrefixes:
 
     def refresh(self) -> None:
         """Count again if the dict has changed, and the pause is over. Only one thread at a time may call this."""
-        status, began, now = self._dict.status(), clock(), time.time()
+        status = self._dict.status()
+        began = clock()
+        now = time.time()
         if (state := (status.revision, status.dict_bytes)) != self._counted:
             if began < self._due or status.leader is None:  # waiting through an outage would lengthen the pause
                 return
@@ -44,7 +49,8 @@ class LargestPrefixes:
                 self.found = largest_prefixes_of(self._dict, COUNTED_MAX)
             finally:
                 self._due = clock() + PAUSE_FACTOR * (clock() - began)
-            self._counted, self.dict_bytes = state, status.dict_bytes
+            self._counted = state
+            self.dict_bytes = status.dict_bytes
         self.as_of = now
 
 
@@ -54,7 +60,8 @@ def prefix_rows(found: Iterable[Usage], quotas: Iterable[Quota], sees: Callable[
     limits = {each.prefix: each for each in quotas if sees(each.prefix)}
     pairs: list[tuple[Usage | None, Quota | None]] = []
     for prefix in dict.fromkeys([*[*groups][:SHOWN_MAX], *[*limits][:SHOWN_MAX]]):
-        group, quota = groups.get(prefix), limits.get(prefix)
+        group = groups.get(prefix)
+        quota = limits.get(prefix)
         # The group "" has the keys without a slash, but the quota "" is for all keys.
         pairs += [(group, quota)] if prefix else [(group, None), (None, quota)]
     rows = [

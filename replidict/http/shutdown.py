@@ -32,10 +32,12 @@ class ShutdownDeadline:
     one of `signals` has arrived, or after `begin`."""
 
     def __init__(self, name: str, signals: Collection[int]) -> None:
-        self._name, self._signals = name, signals
+        self._name = name
+        self._signals = signals
         self._receiver, self._sender = socket.socketpair()
         self._sender.setblocking(False)
-        self._closed, self._left = Latch(), Latch()
+        self._closed = Latch()
+        self._left = Latch()
         self._status = FORCED
 
     def __enter__(self) -> Self:

@@ -109,7 +109,8 @@ class Watches:
     """The endpoint `/watch`. Counts its open streams."""
 
     def __init__(self, values: StoredValues) -> None:
-        self._dict, self._values = values.stored, values
+        self._dict = values.stored
+        self._values = values
         self._open = Shares()
 
     async def watch(self, request: Request) -> Response:
@@ -121,7 +122,8 @@ class Watches:
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
-        caller, prefix = caller_of(request), parameters.get("prefix", "")
+        caller = caller_of(request)
+        prefix = parameters.get("prefix", "")
         watch = self._dict.aio.watch(prefix=prefix, after=None if after is None else int(after))
         if not self._open.take(caller.token_id, MAX_WATCHES):
             watch.close()
@@ -231,11 +233,20 @@ MAX_LOCKS = 200
 MAX_PROGRAMS = 50
 """The maximum number of programs that the page lists."""
 
-MAX_QUEUES, MAX_FAILED, MAX_FAILED_PER_QUEUE = 200, 50, 10
-"""The maximum number of queues that the page lists, and of failed jobs: in total, and of one queue."""
+MAX_QUEUES = 200
+"""How many queues the page lists."""
 
-MAX_SCHEDULES, MAX_SCHEDULES_PER_QUEUE = 200, 50
-"""The maximum number of schedules that the page lists: in total, and of one queue."""
+MAX_FAILED = 50
+"""How many failed jobs the page lists in total."""
+
+MAX_FAILED_PER_QUEUE = 10
+"""How many failed jobs of one queue the page lists."""
+
+MAX_SCHEDULES = 200
+"""How many schedules the page lists in total."""
+
+MAX_SCHEDULES_PER_QUEUE = 50
+"""How many schedules of one queue the page lists."""
 
 
 class _Page(NamedTuple):
@@ -302,7 +313,8 @@ class Live:
             raise Problem("busy", f"{self._open.total} pages are connected, and this node takes no more: try another")
         if self._open.total == 1:
             self._next = asyncio.get_running_loop().create_future()
-            self._members, self._programs = (), None
+            self._members = ()
+            self._programs = None
             asked = asyncio.Event()
             polls = self._poll_members(asked), self._poll_programs(), self._poll_prefixes(), self._poll_node(asked)
             # They act for no caller, so they get a new context.
@@ -356,7 +368,8 @@ class Live:
             await self._wait_for_change()
 
     async def _wait_for_change(self) -> None:
-        before, deadline = self._summary(), time.monotonic() + EVERY
+        before = self._summary()
+        deadline = time.monotonic() + EVERY
         while time.monotonic() < deadline and self._summary() == before:
             await asyncio.sleep(GLANCE)
 
@@ -385,9 +398,11 @@ class Live:
             "prefixes_as_of": self._prefixes.as_of,
             "prefixes_dict_bytes": self._prefixes.dict_bytes,
         }
-        status, (queues, failed) = self._dict.status(), self._describe_queues()
+        status = self._dict.status()
+        queues, failed = self._describe_queues()
         schedules = self._describe_schedules(queues)
-        prefixes, programs = self._prefixes.found, self._programs
+        prefixes = self._prefixes.found
+        programs = self._programs
         return _Page(status, self._members, locks, queues, failed, schedules, prefixes, quotas, programs, for_everybody)
 
     def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:

@@ -58,7 +58,8 @@ class Deadlines(Generic[Record]):
 
     def __init__(self, kind: str, kinds_in_use: set[str]) -> None:
         """`kind` is kept in the set `kinds_in_use` as long as there are deadlines."""
-        self._kind, self._kinds_in_use = kind, kinds_in_use
+        self._kind = kind
+        self._kinds_in_use = kinds_in_use
         self.entries: dict[int, Record] = {}
         """The record of each object, by its number."""
         self._heap: list[Record] = []  # also contains stale records, which are no longer in `entries`
@@ -103,7 +104,8 @@ class Deadlines(Generic[Record]):
     def _rebuild_heap(self) -> None:
         heap = list(self.entries.values())
         heapq.heapify(heap)
-        self._heap, stale = heap, self._heap
+        stale = self._heap
+        self._heap = heap
         free(stale)
 
     def _changed(self) -> None:

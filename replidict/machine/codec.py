@@ -316,7 +316,8 @@ class _PartlyEncoded(msgspec.Struct):
 
     def close(self, depth: int) -> Any:
         """Return the encoded container. All its parts must already be encoded."""
-        kind, wired = self.kind, self.wired
+        kind = self.kind
+        wired = self.wired
         if kind is list:
             native: Any = wired
         elif kind is dict:
@@ -335,7 +336,8 @@ def _wire(value: Any) -> Any:
     try:
         while True:
             top = stack[-1]
-            parts, wired = top.parts, top.wired
+            parts = top.parts
+            wired = top.wired
             while len(wired) < len(parts):
                 part = parts[len(wired)]
                 kind = type(part)

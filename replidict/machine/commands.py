@@ -1161,7 +1161,8 @@ def request_of(part: Any) -> tuple[int, str | None]:
 
 def opened_by(operations: Sequence[Any]) -> tuple[list[int], list[tuple[int, str | None]]]:
     """Return the leases that these operations may open, and the requests, as in `request_of`."""
-    leases, requests = [], []
+    leases = []
+    requests = []
     for operation in operations:
         if "lease" in operation.traits.opens:
             leases.append(operation.lease)
@@ -1321,9 +1322,12 @@ LIMITS_LEVEL = 5
 """The feature level that `SetLimits` needs."""
 
 
-CONFIGURATIONS, TIMED = (b"\x04", b"\x08"), b"\x07"
-"""The second byte of each kind of encoded `Configuration`, and of an encoded `TimedBatch`. Code that runs for every
-entry compares this byte inline, to avoid a function call."""
+CONFIGURATIONS = (b"\x04", b"\x08")
+"""The second byte of each kind of encoded `Configuration`. Code that runs for every entry compares this byte inline, to
+avoid a function call."""
+
+TIMED = b"\x07"
+"""The second byte of an encoded `TimedBatch`."""
 
 
 def is_configuration(data: bytes) -> bool:

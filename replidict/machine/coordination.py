@@ -117,11 +117,13 @@ class CoordinationState:
 
     def due(self, milliseconds: int) -> Piece:
         """Return what a `Tick` with this time would end. This changes nothing."""
-        clock, limit = self.clock, self.limit
+        clock = self.clock
+        limit = self.limit
         now = clock.time_after(milliseconds)
         if not clock.is_due(now):
             return _NOTHING
-        due_keys, due_jobs = clock.keys.due(now), clock.jobs.due(now)
+        due_keys = clock.keys.due(now)
+        due_jobs = clock.jobs.due(now)
         by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
         jobs = [position for _, position in islice(due_jobs, limit)]
         leases, split, is_last = self._fitting(lease for _, lease in clock.leases.due(now))
@@ -219,7 +221,8 @@ class CoordinationState:
     def forget_keys(self, positions: Iterable[int]) -> None:
         """Forget the expiry and the jobs of keys that were removed."""
         if self.leases.expiring or self.queues.jobs:
-            expiring, jobs = self.leases.expiring, self.queues.jobs
+            expiring = self.leases.expiring
+            jobs = self.queues.jobs
             for position in positions:
                 if position in expiring:
                     self.leases.detach(position)
@@ -228,7 +231,8 @@ class CoordinationState:
 
     def forget_all_keys(self) -> None:
         """Call `forget_cleared` for all keys."""
-        expiring, jobs = self.leases.expiring, self.queues.jobs
+        expiring = self.leases.expiring
+        jobs = self.queues.jobs
         positions: Collection[int]
         if max(len(expiring), len(jobs)) <= self.limit:
             positions = expiring.keys() | jobs.keys()
@@ -245,7 +249,8 @@ class CoordinationState:
             self.changed_earlier |= self.queues.changed_jobs()
             self.queues.dirty_jobs.clear()
             cleared = list(positions)
-            expiring, jobs = self.leases.orphan(paced(cleared)), self.queues.orphan(paced(cleared))
+            expiring = self.leases.orphan(paced(cleared))
+            jobs = self.queues.orphan(paced(cleared))
             self._orphans += {*paced(expiring), *paced(jobs)} if expiring and jobs else expiring + jobs
             self._orphans.sort()
 
@@ -282,9 +287,11 @@ class CoordinationState:
         self.requests.clear()
         self.changed_earlier = {}
         clock = ClusterClock()
-        leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty, self.requests)
+        leases = LeaseTable(clock, self.dirty)
+        locks = LockTable(clock, self.dirty, self.requests)
         queues = QueueTable(clock, self.dirty, self.requests)
-        queues.has_level_4, queues.has_level_5 = self._has_level_4, self._has_level_5
+        queues.has_level_4 = self._has_level_4
+        queues.has_level_5 = self._has_level_5
         queues.has_level_6 = self._has_level_6
         tokens = TokenTable(clock, self.dirty)
         tokens.load(_named(f"{TOKEN_ROW}:", rows), _numbered(f"{SESSION_ROW}:", rows))
@@ -298,7 +305,11 @@ class CoordinationState:
         queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
         leases.load(_numbered("lease:", rows), deadlines)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
-        self.clock, self.leases, self.locks, self.queues, self.tokens = clock, leases, locks, queues, tokens
+        self.clock = clock
+        self.leases = leases
+        self.locks = locks
+        self.queues = queues
+        self.tokens = tokens
 
 
 class SystemRows(Mapping[str, bytes]):
@@ -336,7 +347,8 @@ class SystemRows(Mapping[str, bytes]):
     def get(self, name: str, default: Any = None) -> Any:
         if not name.startswith(DEADLINE_ROW):
             return self.encoded.get(name, default)
-        leases, position = self._leases, int(name.removeprefix(DEADLINE_ROW))
+        leases = self._leases
+        position = int(name.removeprefix(DEADLINE_ROW))
         record = leases.replaced[position] if position in leases.replaced else leases.record_at(position)
         return default if record is None else encode_deadline(record)
 

@@ -55,7 +55,8 @@ class LabelledCodec:
     """A program's codec, which labels what it encodes, and checks the label of what it decodes. Thread-safe."""
 
     def __init__(self, codec: Codec, is_fully_labelled: Callable[[], bool]) -> None:
-        self._codec, self._is_fully_labelled = codec, is_fully_labelled
+        self._codec = codec
+        self._is_fully_labelled = is_fully_labelled
         self._label = b""  # made on first use, so that opening a dict does not run the program's code
         self._readable = {_NO_SAMPLE}  # labels that have passed the check
 
@@ -100,7 +101,8 @@ class LabelledCodec:
     def _make_label(self) -> bytes:
         for number, probe in enumerate(PROBES):
             try:
-                sample, again = self._codec.encode(probe), self._codec.encode(probe)
+                sample = self._codec.encode(probe)
+                again = self._codec.encode(probe)
             except Exception:  # noqa: BLE001 -- a codec need not support this type
                 continue
             # A codec that encrypts has no stable sample, and a later key might not be able to read it.

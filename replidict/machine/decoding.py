@@ -59,7 +59,10 @@ class _PartlyDecoded(Struct):
     parts: list[Any] = []
 
 
-_ARRAY, _MAP, _WHOLE = -1001, -1002, -1003  # no extension has these codes
+# No extension has these codes.
+_ARRAY = -1001
+_MAP = -1002
+_WHOLE = -1003
 _ENDED: Final = "it ends in the middle"
 
 _SIZED: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bin and str: the size of the length field
@@ -78,7 +81,8 @@ def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
     Errors from `make` are propagated.
     """
     data = bytes(data)
-    at, stack = 0, [_PartlyDecoded(_WHOLE, 1)]
+    at = 0
+    stack = [_PartlyDecoded(_WHOLE, 1)]
     while True:
         top = stack[-1]
         if most is not None and len(stack) > most + 1:
@@ -144,10 +148,12 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
 
 def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
     if head in _FIXED_EXT:
-        length, start = _FIXED_EXT[head], at + 2
+        length = _FIXED_EXT[head]
+        start = at + 2
     elif head in _EXT:
         width = _EXT[head]
-        length, start = _number(data, at + 1, width), at + 2 + width
+        length = _number(data, at + 1, width)
+        start = at + 2 + width
     else:
         raise NotEncoded(f"no part begins with {head:#x}")
     end = start + length
@@ -159,14 +165,16 @@ def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_Partly
     if start == end or not (0x90 <= data[start] < 0xA0 or data[start] in (0xDC, 0xDD)):
         raise NotEncoded("an extension holds no items")
     at, _ = _next(data, start, make, stack)  # this opens the array of items
-    stack[-1].code, stack[-1].end = code, end
+    stack[-1].code = code
+    stack[-1].end = end
     return at, None
 
 
 def has_more_parts(data: bytes | bytearray, most: int) -> bool:
     """Whether MessagePack data has more than `most` scalars and containers. This decodes nothing, and takes no memory.
     An extension counts as a scalar. Invalid data raises no error."""
-    at, end = 0, len(data)
+    at = 0
+    end = len(data)
     if end <= most:
         return False
     for _ in paced(range(most)):
@@ -403,7 +411,8 @@ def _as_time(data: bytes | memoryview, kind: Callable[..., Any]) -> Any:
 
 
 def _as_uuid(data: bytes | memoryview) -> UUID:
-    number, safety = bytes(data[:16]), bytes(data[16:])
+    number = bytes(data[:16])
+    safety = bytes(data[16:])
     if safety not in SAFETY:
         raise ValueError("not a value of `SafeUUID`")
     return UUID(bytes=number, is_safe=SAFETY[safety])

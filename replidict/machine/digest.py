@@ -38,7 +38,9 @@ SETTLE_ROWS = 5_000
 
 _MASK = 2**128 - 1
 _SESSION, _SYSTEM_ROW, _COUNTERS = range(1, 4)
-_POSITION, _REVISION, _CONTENT = 0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F, 0xD6E8FEB86659FD93
+_POSITION = 0x9E3779B97F4A7C15
+_REVISION = 0xC2B2AE3D27D4EB4F
+_CONTENT = 0xD6E8FEB86659FD93
 _five_numbers = struct.Struct("<5q").pack
 _pack = msgspec.msgpack.encode
 
@@ -112,7 +114,8 @@ class StateDigest:
     def clear(self) -> None:
         """Forget all keys, because they were removed."""
         self._keys = 0
-        self._changes, self._deleted = [], []
+        self._changes = []
+        self._deleted = []
 
     def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
         """Record what has changed. `system_rows` has the previous content of the named rows."""
@@ -156,7 +159,8 @@ class StateDigest:
         first = dict(zip(reversed(positions), reversed(changes), strict=True))
         total = self._keys
         for at, new in paced(last.items()):
-            key, old = new.key, first[at]
+            key = new.key
+            old = first[at]
             if new.value is not None:
                 total += row_hash(at, key, new.value, new.revision)
             if old.previous is not None:
@@ -167,7 +171,8 @@ class StateDigest:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):
             hashes = [system_row_hash(name, data) for name, data in paced(rows.items()) if data is not None]
             self._others += sign * sum(hashes)
-        self._system_rows_before, self._system_rows_after = {}, {}
+        self._system_rows_before = {}
+        self._system_rows_after = {}
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""

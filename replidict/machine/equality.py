@@ -329,14 +329,16 @@ def _number(value: float | Decimal) -> bytes:
         value = int(value)
     if -(2**63) <= value < 2**64:
         return _pack(int(value))
-    digits, zeros = abs(value), 0
+    digits = abs(value)
+    zeros = 0
     step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
     while step:
         shorter, rest = divmod(digits, 10**step)
         if rest:
             step //= 2
         else:
-            digits, zeros = shorter, zeros + step
+            digits = shorter
+            zeros = zeros + step
     return _scaled(value < 0, digits, zeros)
 
 

@@ -56,7 +56,9 @@ class FrozenView(Mapping[Hashable, "Item"]):
     """A point-in-time view of a large map that may continue to change. Thread-safe."""
 
     def __init__(self, items: dict[Hashable, Item], plain: bool) -> None:
-        self._items, self._plain, self._count = items, plain, len(items)
+        self._items = items
+        self._plain = plain
+        self._count = len(items)
         self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since the view began
         self._moved = False  # whether a key was added or removed since the view began
 
@@ -108,7 +110,8 @@ class FrozenView(Mapping[Hashable, "Item"]):
     def _parts(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
         """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
         each remaining key is looked up."""
-        last, before = -1, self._before
+        last = -1
+        before = self._before
         pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
         while True:
             try:
@@ -199,9 +202,12 @@ class StandIn(dict[Any, Any]):
         super().__init__()
         self.find = find
 
-    __getitem__, __contains__ = _delegate("__getitem__"), _delegate("__contains__")
-    __iter__, __len__ = _delegate("__iter__"), _delegate("__len__")
-    get, copy = _delegate("get"), _delegate("copy")
+    __getitem__ = _delegate("__getitem__")
+    __contains__ = _delegate("__contains__")
+    __iter__ = _delegate("__iter__")
+    __len__ = _delegate("__len__")
+    get = _delegate("get")
+    copy = _delegate("copy")
 
 
 class Overlay(dict[Hashable, "Item"]):
@@ -210,7 +216,8 @@ class Overlay(dict[Hashable, "Item"]):
     def __init__(self, items: dict[Hashable, Item], changed: Mapping[Hashable, Item | None]) -> None:
         """`changed` maps each changed key to its new item, or to None if the key was removed."""
         super().__init__()
-        self._items, self._changed = items, changed
+        self._items = items
+        self._changed = changed
 
     @override
     def get(self, key: Hashable, default: Any = None) -> Any:
@@ -260,7 +267,8 @@ class _Under(Mapping[Hashable, None]):
     """Like `dict.fromkeys(keys)`, where `keys` are all keys with `prefix`. A real dict would be slow to build."""
 
     def __init__(self, prefix: str, keys: list[Hashable]) -> None:
-        self._prefix, self._keys = prefix, keys
+        self._prefix = prefix
+        self._keys = keys
 
     @override
     def __getitem__(self, key: Hashable) -> None:
@@ -308,7 +316,8 @@ def items_of(
             continue
         for key, item in zip(keys, made, strict=True):
             if (same := known.get(key)) is not None and same == item:
-                item, key = same, same.share_key(key)
+                item = same
+                key = same.share_key(key)
             items[key] = item
     return items
 
@@ -395,7 +404,9 @@ class KeyMap:
         With `hide`, the `FrozenView` leaves out the keys that are hidden from readers.
         """
         for _ in range(TRIES):
-            items, views, settled = self.items, self._views, self.settled
+            items = self.items
+            views = self._views
+            settled = self.settled
             if len(items) <= COPY_AT_ONCE:
                 return None
             readable = self.readable
@@ -435,7 +446,8 @@ class KeyMap:
     def count(self) -> int:
         """The number of keys."""
         while True:
-            moves, readable = self._moves, self.readable
+            moves = self._moves
+            readable = self.readable
             if type(readable) is Overlay and (view := self._frozen_view()) is not None:
                 return len(view)  # an `Overlay` copies the map to count its keys (rule 3)
             count = len(readable)
@@ -469,7 +481,8 @@ class KeyMap:
         self.items = items
         if shown:
             self.readable = items
-        self.key_index, self.key_runs = None, KeyRuns(items)
+        self.key_runs = KeyRuns(items)
+        self.key_index = None
         free(old)
 
     def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
@@ -486,7 +499,8 @@ class KeyMap:
     def take_events(self) -> list[Sequence[KeyChange]]:
         """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
         parts = [*self._earlier_events, self._events]
-        self._earlier_events, self._events = [], []
+        self._earlier_events = []
+        self._events = []
         return parts
 
     def store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
@@ -524,13 +538,17 @@ class KeyMap:
         if self.quotas:
             self.quotas.before_change(key, present)
         if present is None:
-            stored, position = compact_key(key, encoded), self.next_position
-            previous, written = None, 0
+            stored = compact_key(key, encoded)
+            position = self.next_position
+            previous = None
+            written = 0
             self.next_position = position + 1
             self.item_bytes += self.weights.key(stored) + len(value)
         else:
-            stored, position = present.stored_key, present.position
-            previous, written = present.value, present.revision
+            stored = present.stored_key
+            position = present.position
+            previous = present.value
+            written = present.revision
             self.item_bytes += len(value) - len(previous)
             if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
@@ -546,20 +564,29 @@ class KeyMap:
     ) -> dict[Hashable, Item | None]:
         """Make the items for many keys, like `make_item` but with fewer function calls."""
         made: dict[Hashable, Item | None] = {}
-        items, position = self.items, self.next_position
-        expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
+        items = self.items
+        position = self.next_position
+        expiring = self.coordination.leases.expiring
+        detach = self.coordination.leases.detach
         held = self.coordination.queues.held
-        changes, added = [], 0
+        changes = []
+        added = 0
         if self.quotas:
             self.quotas.before_changes(keys, items)
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
-                stored, at, previous, written = compact_key(key, encoded), position, None, 0
+                stored = compact_key(key, encoded)
+                at = position
+                previous = None
+                written = 0
                 position += 1
                 added += self.weights.key(stored) + len(value)
             else:
-                stored, at, previous, written = present.stored_key, present.position, present.value, present.revision
+                stored = present.stored_key
+                at = present.position
+                previous = present.value
+                written = present.revision
                 added += len(value) - len(previous)
                 if expiring:
                     detach(at)
@@ -684,7 +711,8 @@ class KeyMap:
 
     def few_in(self, keys: KeyRange) -> list[str] | None:
         """Return the keys of a range in insertion order, or None if a full scan would be faster."""
-        index, most = self.key_index, len(self.items) // INDEX_COST
+        index = self.key_index
+        most = len(self.items) // INDEX_COST
         if index is None or not index.filled or index.queued > most:
             return None
         found = index.within(keys, most + 1, timeout=0.0)

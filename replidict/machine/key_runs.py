@@ -40,12 +40,16 @@ class KeyRuns:
     def advance(self, next_position: int) -> bool:
         """Sort another run, if there are enough new keys. Returns whether there may be more to do."""
         if self._taken > 2 * len(self._items):  # rule 3
-            self._runs, self._unsorted, self._taken, self._position = [], [], 0, 0
+            self._runs = []
+            self._unsorted = []
+            self._taken = 0
+            self._position = 0
         if not self._unsorted:
             if self._count_new(next_position) < RUN:
                 return False
             self._unsorted = [*self._new_keys(next_position)]
-            self._taken, self._position = self._taken + len(self._unsorted), next_position
+            self._taken = self._taken + len(self._unsorted)
+            self._position = next_position
         self._runs.append(tuple(sorted([key for key in self._unsorted[-RUN:] if type(key) is str])))
         del self._unsorted[-RUN:]
         return True

@@ -86,11 +86,14 @@ class LoadedDeadlines:
                 yield name, data
                 continue
             keys = keys or {item.position: key for key, item in items.items()}
-            position, row = int(name.removeprefix(DEADLINE_ROW)), _decode_deadline(data)
+            position = int(name.removeprefix(DEADLINE_ROW))
+            row = _decode_deadline(data)
             at = NEVER if row.deadline is None else row.deadline
-            key, records = None, self.orphans
+            key = None
+            records = self.orphans
             if position in keys:
-                key, records = keys[position], self.expiring
+                key = keys[position]
+                records = self.expiring
                 position = items[key].position  # the same number, in an int that exists already
             record = ExpiringKey(at, position, key, NO_LEASE if row.lease is None else row.lease, row.wall_ms)
             same = known.get(position)
@@ -242,14 +245,16 @@ class LeaseTable:
     def copy(self) -> LeaseTable:
         """Return a snapshot of the deadlines. Any thread may call `deadline` and `wall_deadline` on it."""
         clock = ClusterClock()
-        clock.keys.entries, clock.leases.entries = self._clock.keys.entries.copy(), self._clock.leases.entries.copy()
+        clock.keys.entries = self._clock.keys.entries.copy()
+        clock.leases.entries = self._clock.leases.entries.copy()
         return LeaseTable(clock, set())
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     def lease_row(self, lease: int) -> bytes | None:
         """Return the row of a lease, or None if there is no such lease."""
-        known, deadline = self.open.get(lease), self._clock.leases.get(lease)
+        known = self.open.get(lease)
+        deadline = self._clock.leases.get(lease)
         if known is None or deadline is None:
             return None
         return _pack((known.ttl_ms, deadline) if known.token_id is None else (known.ttl_ms, deadline, known.token_id))
@@ -273,7 +278,8 @@ class LeaseTable:
             lease = msgspec.msgpack.decode(data, type=_LeaseRow)
             self._add(number, LeaseRecord(lease.ttl_ms, token_id=lease.token_id))
             self._clock.leases.set(number, lease.deadline)
-        self.expiring, self.orphans = deadlines.expiring, deadlines.orphans
+        self.expiring = deadlines.expiring
+        self.orphans = deadlines.orphans
         self._clock.keys.load(self.expiring)
         for record in paced(self.expiring.values()):
             if record.lease_id != NO_LEASE:

@@ -82,7 +82,9 @@ class LockTable:
         self.holders = self.waiters = 0
         """How many requests hold a lock, and how many wait for one."""
         self._of_lease: dict[int, dict[int, str]] = {}  # `_of_lease[lease][request]` is the name of the lock
-        self._clock, self._dirty, self._requests = clock, dirty, requests
+        self._clock = clock
+        self._dirty = dirty
+        self._requests = requests
 
     def acquire(self, name: str, ticket: Ticket, permits: int, wait: bool) -> int | bool | None:
         """Grant a lock, or queue the request. Returns the token if the lock is granted. Otherwise returns None if the
@@ -163,9 +165,11 @@ class LockTable:
         while (ticket := lock.next()) is not None:
             self.token += 1
             self._dirty.add("token")
-            ticket.token, ticket.since = self.token, self._clock.now
+            ticket.token = self.token
+            ticket.since = self._clock.now
             lock.holders[ticket.request] = ticket
-            self.holders, self.waiters = self.holders + 1, self.waiters - 1
+            self.holders = self.holders + 1
+            self.waiters = self.waiters - 1
             self._requests.append(ticket.request)
         if not lock.holders:
             del self.by_name[name]
@@ -188,7 +192,8 @@ class LockTable:
             row = msgspec.msgpack.decode(data, type=_LockRow)
             holders, queue = ({ticket.request: ticket for ticket in each} for each in (row.holders, row.queue))
             self._add(name, LockRecord(row.permits, holders, queue))
-            self.holders, self.waiters = self.holders + len(holders), self.waiters + len(queue)
+            self.holders = self.holders + len(holders)
+            self.waiters = self.waiters + len(queue)
             for ticket in (*row.holders, *row.queue):
                 self._of_lease.setdefault(ticket.lease, {})[ticket.request] = name
 

@@ -154,15 +154,19 @@ class Columns(NamedTuple):
     revisions: Sequence[int]
 
 
-COLUMN_ROWS, COLUMN_BYTES = 500, 256 * 1024
-"""`Columns` end after this many rows, or this many bytes of values."""
+COLUMN_ROWS = 500
+"""`Columns` end after this many rows."""
+
+COLUMN_BYTES = 256 * 1024
+"""`Columns` end after this many bytes of values."""
 
 
 def in_columns(rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[Columns]:
     """Group rows of (position, key, value, revision)."""
     rows = iter(rows)
     while True:
-        part, size = [], 0
+        part = []
+        size = 0
         for row in islice(rows, COLUMN_ROWS):
             part.append(row)
             if (size := size + len(row[2])) >= COLUMN_BYTES:
@@ -197,7 +201,9 @@ class Removal(Sequence[KeyChange]):
     `KeyChange` is created on access, because creating a large number at once would delay writes."""
 
     def __init__(self, items: list[Item], revision: int, prefix: str = "") -> None:
-        self.items, self._revision, self.prefix = items, revision, prefix
+        self.items = items
+        self._revision = revision
+        self.prefix = prefix
 
     @override
     def __len__(self) -> int:
@@ -267,14 +273,20 @@ class Changes(msgspec.Struct):
     def absorb(self, *later: Changes) -> None:
         """Add the changes that later entries have made."""
         last = later[-1]
-        self.index, self.revision, self.next_position = last.index, last.revision, last.next_position
-        self.keys, self.session_count = last.keys, last.session_count
-        self.system_row_count, self.digest = last.system_row_count, last.digest
+        self.index = last.index
+        self.revision = last.revision
+        self.next_position = last.next_position
+        self.keys = last.keys
+        self.session_count = last.session_count
+        self.system_row_count = last.system_row_count
+        self.digest = last.digest
         self.bytes += sum(map(attrgetter("bytes"), later))
         self.requests += tuple(chain.from_iterable(map(attrgetter("requests"), later)))
         for each in later:
             if each.cleared:
-                self.rows, self.deleted, self.cleared = [], [], True
+                self.rows = []
+                self.deleted = []
+                self.cleared = True
             self.rows += each.rows
             self.sessions |= each.sessions
             if each.deleted or each.system_rows:

@@ -99,7 +99,8 @@ def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
 
 
 def _add_job(keys: KeyMap, op: cmd.PutJob, series: Series, number: int, position: int) -> None:
-    queues, job = keys.coordination.queues, JobRecord(op.prefix, number, op.priority)
+    queues = keys.coordination.queues
+    job = JobRecord(op.prefix, number, op.priority)
     if type(op) is cmd.PutUniqueJob:
         job.unique = op.unique
     queues.note(op.prefix, Series(number, series.oldest, True, series.gaps, series.since or position))
@@ -108,7 +109,8 @@ def _add_job(keys: KeyMap, op: cmd.PutJob, series: Series, number: int, position
 
 def finish_job(keys: KeyMap, op: cmd.FinishJob) -> cmd.Result:
     """Apply `FinishJob`."""
-    key, queues = canonical_key(op.key), keys.coordination.queues
+    key = canonical_key(op.key)
+    queues = keys.coordination.queues
     item = keys.items.get(key)
     queues.check_has(op.request, None if item is None else item.position)
     queues.forget(queues.held[op.request], finished=True)
@@ -118,7 +120,8 @@ def finish_job(keys: KeyMap, op: cmd.FinishJob) -> cmd.Result:
 
 def _position_of(keys: KeyMap, op: cmd.RetryJob | cmd.CancelJob | cmd.SetJobError) -> int | None:
     """Return the position of the job that an operation names, or None if there is no such job."""
-    queues, item = keys.coordination.queues, keys.items.get(key_of(op.prefix, op.number))
+    queues = keys.coordination.queues
+    item = keys.items.get(key_of(op.prefix, op.number))
     queues.check_kind(op.prefix, jobs=True)
     job = None if item is None else queues.jobs.get(item.position)
     return item.position if item is not None and job is not None and job.prefix == op.prefix else None
@@ -196,7 +199,8 @@ def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
 
 def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
     """Apply writes that have passed `check_entries`, as part of the current revision."""
-    queues, removals = keys.coordination.queues, PIECE
+    queues = keys.coordination.queues
+    removals = PIECE
     for write in writes:
         if isinstance(write, cmd.ImportJob):
             _import_job(keys, write, pending)
@@ -219,9 +223,11 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
 
 
 def _import_job(keys: KeyMap, op: cmd.ImportJob, pending: Pending) -> None:
-    queues, item = keys.coordination.queues, pending.get(key_of(op.prefix, op.number))
+    queues = keys.coordination.queues
+    item = pending.get(key_of(op.prefix, op.number))
     if item is not None and item.position not in queues.jobs:
         queues.begin(op.prefix, jobs=True)
         job = JobRecord(op.prefix, op.number, op.priority, attempts=op.attempts, failed=op.failed)
-        job.unique, job.error = op.unique, op.error
+        job.unique = op.unique
+        job.error = op.error
         queues.add(job, item.position, op.rest_ms)

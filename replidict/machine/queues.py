@@ -171,14 +171,18 @@ class Series(NamedTuple):
         newest `keep` entries are kept, or all of them if `keep` is None. No more than `most` are removed."""
         if keep is None:
             return Series(number, self.oldest, self.jobs, self.gaps, self.since), []
-        oldest, gaps, beyond = self.oldest, self.gaps, list[int]()
+        oldest = self.oldest
+        gaps = self.gaps
+        beyond = list[int]()
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
         while count > keep and len(beyond) < most:
             if gaps and oldest == gaps[0][0]:
-                oldest, gaps = gaps[0][1] + 1, gaps[1:]
+                oldest = gaps[0][1] + 1
+                gaps = gaps[1:]
             else:
                 beyond.append(oldest)
-                oldest, count = oldest + 1, count - 1
+                oldest = oldest + 1
+                count = count - 1
         return Series(number, oldest, self.jobs, gaps, self.since), beyond
 
     def reach(self, number: int) -> Series:
@@ -284,7 +288,9 @@ class JobIndex(msgspec.Struct):
 
     def counts(self) -> tuple[int, int, int, int]:
         """Return how many jobs are waiting, delayed, running and failed."""
-        delayed, running, failed = len(self.delayed), len(self.running), len(self.failed)
+        delayed = len(self.delayed)
+        running = len(self.running)
+        failed = len(self.failed)
         return max(self.total - delayed - running - failed, 0), delayed, running, failed
 
     def add(self, job: JobRecord) -> None:
@@ -349,7 +355,9 @@ class QueueTable:
         """The last requests that lost their job although their lease was open, each with the reason. This is not part
         of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
         self.has_level_4 = self.has_level_5 = self.has_level_6 = False
-        self._clock, self._dirty, self._requests = clock, dirty, requests
+        self._clock = clock
+        self._dirty = dirty
+        self._requests = requests
         self._free: dict[str, list[int]] = {}  # heaps of `_rank`
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
         self._of_lease: dict[int, dict[int, None]] = {}  # the requests of each lease, whether or not they hold a job
@@ -391,7 +399,8 @@ class QueueTable:
         """Add a new key to the series that it belongs to, if any. This handles keys that were imported, or stored
         directly by a program. `keys` are all keys of the dict."""
         prefix = key[:-DIGITS]
-        series, number = self.series.get(prefix), number_in(prefix, key)
+        series = self.series.get(prefix)
+        number = number_in(prefix, key)
         if series is None or number is None:
             return
         if number > series.last:
@@ -443,7 +452,8 @@ class QueueTable:
     def take(self, op: cmd.TakeJob) -> bool | None:
         """Give the first free job to a request. Returns True if the request now has a job, None if it waits for one, or
         False if no job is free and it may not wait. Raises `OtherEntries` if the prefix belongs to a stream."""
-        prefix, request = op.prefix, op.request
+        prefix = op.prefix
+        request = op.request
         if prefix not in self.indexes:
             self.begin(prefix, jobs=True)
         if request in self.held:
@@ -495,7 +505,8 @@ class QueueTable:
             if (request := self._untried(job.prefix, set(tried))) is not None:
                 self._release(position, job)
                 self._set_error(job, op.error)
-                job.attempts, job.tried = job.attempts - 1, tried
+                job.attempts = job.attempts - 1
+                job.tried = tried
                 self._give_to_waiting(position, request)
                 return True
         return self.give_back(op.request, op.rest_ms, op.error)
@@ -527,7 +538,8 @@ class QueueTable:
         if not job.failed:
             return False
         self.indexes[job.prefix].failed.remove(job.number)
-        job.failed, job.attempts = False, 0
+        job.failed = False
+        job.attempts = 0
         self._set_error(job, None)
         if job.unique:
             self.indexes[job.prefix].add_name(job.unique, job.number)
@@ -569,7 +581,8 @@ class QueueTable:
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `forget` for many removed keys, but leave the rows of the jobs that no worker has. Returns the positions
         of these rows."""
-        found, prefixes = [], set()
+        found = []
+        prefixes = set()
         for position in filter(self.jobs.__contains__, positions):
             job = self.jobs[position]
             if job.request:
@@ -646,7 +659,8 @@ class QueueTable:
 
     def _prune(self, prefix: str) -> None:
         """Drop removed jobs from the heap once they are the majority, so that no request has to skip them all."""
-        free, waiting = self._free.get(prefix, ()), self.indexes[prefix].counts()[0]
+        free = self._free.get(prefix, ())
+        waiting = self.indexes[prefix].counts()[0]
         if not waiting:
             self._free.pop(prefix, None)
         elif len(free) > 2 * waiting:
@@ -665,7 +679,8 @@ class QueueTable:
 
     def _give(self, position: int, request: int, lease: int) -> None:
         job = self.jobs[position]
-        job.request, job.lease = request, lease
+        job.request = request
+        job.lease = lease
         job.attempts += 1
         self.held[request] = position
         self.indexes[job.prefix].running.add(job.number)
@@ -675,7 +690,8 @@ class QueueTable:
     def _limit(self, position: int, limits: cmd.TakeLimitedJob | cmd.StartJob) -> None:
         """Begin an attempt with a worker's limits."""
         job = self.jobs[position]
-        job.max_attempts, job.reserved = limits.max_attempts, False
+        job.max_attempts = limits.max_attempts
+        job.reserved = False
         if limits.limit_ms:
             job.due = self._clock.now + limits.limit_ms
             self._clock.jobs.set(position, job.due)
@@ -691,7 +707,9 @@ class QueueTable:
             return self._leave_line(request) if request in self.waiting else None
         job = self.jobs[position]
         if rest_ms == UNSEEN or job.reserved:
-            rest_ms, error, count = 0, None, False
+            rest_ms = 0
+            error = None
+            count = False
         if not count:
             job.attempts -= 1
         if error is not None:
@@ -744,7 +762,8 @@ class QueueTable:
         if job.due:
             self._clock.jobs.set(position, None)
         job.due = job.request = job.lease = job.max_attempts = 0
-        job.reserved, job.tried = False, ()
+        job.reserved = False
+        job.tried = ()
 
     def note_loss(self, request: int, reason: str) -> None:
         """Remember why a request has lost its job."""

@@ -60,7 +60,8 @@ from replidict.machine.transactions import conflicts, conflicts_under, increment
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
 
-_LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
+_LEVEL_BYTES = msgspec.msgpack.encode
+_LEVEL = msgspec.msgpack.Decoder(int)
 
 SETTINGS = ("level", term_ids.ROW, "fully_labelled", LIMIT_ROW)
 """The system rows that even a copy without any keys needs."""
@@ -89,7 +90,9 @@ class LoadedState:
         What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
         Without `has_digest`, nothing is hashed, and the digest of this state and of all later ones is empty.
         """
-        self.index, self.revision, self.next_position = index, revision, next_position
+        self.index = index
+        self.revision = revision
+        self.next_position = next_position
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
         self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
@@ -180,9 +183,13 @@ class StateMachine(KeyMap):
 
     def take_changes(self) -> Changes:
         """Return the changes since the last call."""
-        taken, self._token_work = self._changes, 0
-        taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
-        taken.keys, taken.session_count = len(self.items), len(self.sessions)
+        taken = self._changes
+        self._token_work = 0
+        taken.index = self.applied_index
+        taken.revision = self.revision
+        taken.next_position = self.next_position
+        taken.keys = len(self.items)
+        taken.session_count = len(self.sessions)
         coordination = self.coordination
         if (
             coordination.dirty
@@ -197,7 +204,8 @@ class StateMachine(KeyMap):
             coordination.requests.clear()
             coordination.changed_earlier.clear()
         if self._retimed:
-            taken.retimed, self._retimed = tuple(self._retimed), []
+            taken.retimed = tuple(self._retimed)
+            self._retimed = []
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.system_rows)
         if taken.system_rows:
@@ -242,7 +250,8 @@ class StateMachine(KeyMap):
             outcome: Outcome = None
             match cmd.decode_at(index, command):
                 case cmd.Batch() as batch:
-                    limit, most = self.size_limit, MOST_GROWTH * len(command)
+                    limit = self.size_limit
+                    most = MOST_GROWTH * len(command)
                     self._limited_by = limit if limit and size_of(self) + most > limit.bytes else self.quotas
                     outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
                 case cmd.OpenTokenSession(nonce, token_id):
@@ -298,14 +307,17 @@ class StateMachine(KeyMap):
                 self._too_many_due = (self.applied_index, milliseconds)
                 return False
             if keys:
-                self.hidden_by, self.hidden = milliseconds, keys
+                self.hidden_by = milliseconds
+                self.hidden = keys
                 self._note((key, self.items[key].key, False) for key in keys)
                 self.readable = Hiding(self.items, keys)
         return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
         """Make the hidden keys visible to readers again, unless they have been removed."""
-        keys, self.hidden, self.hidden_by = self.hidden, [], 0
+        keys = self.hidden
+        self.hidden = []
+        self.hidden_by = 0
         if type(self.readable) is Hiding:
             self.readable = self.items
         self._note((key, self.items[key].key, True) for key in keys if key in self.items)
@@ -337,7 +349,8 @@ class StateMachine(KeyMap):
             return Refusal.NO_SESSION
         if batch.sequence != session.sequence + 1:
             return answer_without_applying(session, batch)
-        operations, rows = batch.operations, self._changes.rows
+        operations = batch.operations
+        rows = self._changes.rows
         done = len(rows)
         coordination = self.coordination
         coordination.begin_batch()
@@ -391,7 +404,8 @@ class StateMachine(KeyMap):
         self, operations: list[cmd.Operation], perform: Callable[[cmd.Operation], cmd.Result]
     ) -> list[cmd.Result]:
         """Perform operations while keys may be overdue. Those that an operation names expire first."""
-        coordination, results = self.coordination, []
+        coordination = self.coordination
+        results = []
         expiring = len(coordination.leases.expiring)
         for operation in paced(operations):
             try:
@@ -425,7 +439,9 @@ class StateMachine(KeyMap):
 
     def _perform_within_limits(self, op: cmd.Operation) -> cmd.Result:
         """Perform an operation if it fits into the quotas and the dict's limit, and evict keys to make it fit."""
-        quotas, growth, evictions = self.quotas, growth_of(self, op), []
+        quotas = self.quotas
+        growth = growth_of(self, op)
+        evictions = []
         if quotas and growth:
             access = None if self._acting_for is None else self.coordination.tokens.by_id[self._acting_for].access
             try:
@@ -478,7 +494,8 @@ class StateMachine(KeyMap):
 
     def _perform_for(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
         """Perform the operations of a token's session."""
-        checks, room = guard.TokenGuard(self, token), guard.RESULT_BYTES_MAX
+        checks = guard.TokenGuard(self, token)
+        room = guard.RESULT_BYTES_MAX
 
         def perform(operation: cmd.Operation) -> cmd.Result:
             nonlocal room
@@ -494,7 +511,8 @@ class StateMachine(KeyMap):
         self._token_work += work_of(operation)
         if self._token_work >= BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
             keep_alive()
-        admitted, self._acting_for = checks.admit(operation), checks.token.id
+        admitted = checks.admit(operation)
+        self._acting_for = checks.token.id
         try:
             return None if admitted is None else self._perform(admitted)
         finally:
@@ -509,7 +527,8 @@ class StateMachine(KeyMap):
     def _limit_results(self, token_id: str, latest: int) -> None:
         """Drop old results that a token's processes have not acknowledged, if they take too much memory. A process that
         still needs them gets `OutcomeUnknown`."""
-        sizes, session = self.coordination.tokens.sessions[token_id], self.sessions[latest]
+        sizes = self.coordination.tokens.sessions[token_id]
+        session = self.sessions[latest]
         while len(session.replies) > guard.REPLIES_MAX or (
             len(session.replies) > 1 and _kept_by(session) > guard.RESULT_BYTES_MAX
         ):
@@ -589,7 +608,8 @@ class StateMachine(KeyMap):
         if count:
             self.revision += 1
             if count > self._max_clear_events:
-                self._earlier_events, self._events = [], [KeyChange(0, b"", None, self.revision, None, "clear")]
+                self._earlier_events = []
+                self._events = [KeyChange(0, b"", None, self.revision, None, "clear")]
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
@@ -597,7 +617,9 @@ class StateMachine(KeyMap):
             self.coordination.forget_all_keys()
             for account in self.quotas.accounts.values() if self.quotas else ():
                 account.clear()
-            self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
+            self._changes.rows = []
+            self._changes.deleted = []
+            self._changes.cleared = True
             self._digest.clear()
         return count
 

@@ -60,7 +60,8 @@ def add(left: object, right: object) -> Number:
     (rule 2)."""
     if type(left) is int and type(right) is int:
         return left + right
-    a, b = number(left), number(right)
+    a = number(left)
+    b = number(right)
     if isinstance(a, Decimal) or isinstance(b, Decimal):
         return _exact(a, b)
     total = float(a) + float(b)
@@ -144,7 +145,8 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
 def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
-    found, left = [], len(keys.items)
+    found = []
+    left = len(keys.items)
     for each in paced(ranges):
         few = keys.few_in(each)
         if few is None or (left := left - len(few)) < 0:  # the ranges may overlap
@@ -184,7 +186,9 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if found:
             keys.remove_all(found)
         return keys.revision
-    queues, entries, finished = keys.coordination.queues, list[EntryWrite](), set[int]()
+    queues = keys.coordination.queues
+    entries = list[EntryWrite]()
+    finished = set[int]()
     for write in paced(op.writes):
         if type(write) is cmd.FinishJob:
             job = keys.items.get(canonical_key(write.key))
@@ -225,7 +229,8 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     return keys.revision
 
 
-_PUT, _DELETE = frozenset({cmd.Put}), frozenset({cmd.Delete})
+_PUT = frozenset({cmd.Put})
+_DELETE = frozenset({cmd.Delete})
 
 
 class Step(NamedTuple):

@@ -51,7 +51,8 @@ class ClusterAdmin:
 
     def __init__(self, node: RaftNode, security: Security | None) -> None:
         """`security`: the security settings of the node's network, or None if the node has no network."""
-        self._node, self._security = node, security
+        self._node = node
+        self._security = security
         self.program_sources: list[Callable[[], list[ProgramInfo]]] = []
         """The functions that list the connected and the attached programs."""
 
@@ -69,7 +70,8 @@ class ClusterAdmin:
         """Return the change with the name of the member at its address, if there is one. Returns None if the leader has
         yet to report where the members are. Raises `ReplidictError` if the leader would take the address for a member
         that has moved."""
-        state, address = self._node.engine.state, change.address
+        state = self._node.engine.state
+        address = change.address
         if address is None or _is_join(change):  # the leader names a node that asks to join
             return change
         if not state.is_leader and (state.leading_peer is None or state.leading_peer.report is None):
@@ -111,7 +113,9 @@ class ClusterAdmin:
     def _repeat(self, change: Change, seconds: float, made: Callable[[Verdict, bool], bool]) -> None:
         """Retry the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
-        deadline, lost, why = clock() + seconds, False, NO_LEADER
+        deadline = clock() + seconds
+        lost = False
+        why = NO_LEADER
         answer = named = None
 
         def request() -> Change | None:
@@ -165,7 +169,8 @@ class ClusterAdmin:
         returns what to send for `change`, or None to wait for a leader. `lost` says whether an earlier request may have
         had an effect (rule 2). If no time is left to ask again, the `previous` answer is returned, because it tells the
         user more than a timeout would."""
-        engine, begun = self._node.engine, False
+        engine = self._node.engine
+        begun = False
 
         def ask(answer: Callable[[tuple[Verdict, str]], None]) -> None:
             nonlocal begun
@@ -221,16 +226,20 @@ class ClusterAdmin:
         within = REPORT_WITHIN * engine.state.options.election_timeout
         reply: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
         progress, digests = ({}, {}) if reply is None else (reply.progress or {}, reply.digests)
-        known, leader = engine.state.members, engine.state.leader
-        down_here, down_for_leader = engine.links.down(), {} if reply is None else reply.links_down
+        known = engine.state.members
+        leader = engine.state.leader
+        down_here = engine.links.down()
+        down_for_leader = {} if reply is None else reply.links_down
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.state.address] = self._node.feature_level.release
-        shown, changes = {name: name for name in known.all} | engine.state.shown(), engine.state.changes()
+        shown = {name: name for name in known.all} | engine.state.shown()
+        changes = engine.state.changes()
         zones = engine.autopilot.zones()
 
         def member(address: str) -> Member:
             match_index, last_contact = progress.get(address, (None, None))
-            digest, release = digests.get(address), releases.get(address)
+            digest = digests.get(address)
+            release = releases.get(address)
             down = {*down_here.get(address, ()), *down_for_leader.get(address, ())}
             return Member(
                 shown[address],
@@ -248,7 +257,8 @@ class ClusterAdmin:
                 round_trip=None if reply is None else reply.round_trips.get(address),
             )
 
-        names, delays = sorted(known.all, key=shown.__getitem__), {} if reply is None else reply.delays
+        names = sorted(known.all, key=shown.__getitem__)
+        delays = {} if reply is None else reply.delays
         return tuple(map(member, names)), {shown[name]: delays[name] for name in names if name in delays}
 
     def _ask(self, ask: Callable[[Callable[[Answered], None]], None], deadline: float) -> Answered | None:

@@ -75,7 +75,9 @@ class Archiving(HelperThread):
     def __init__(self, node: RaftNode, history: LocalHistory, new_uploader: Callable[[], Uploader]) -> None:
         """Call this before the node's thread starts."""
         super().__init__(self._repeat, "archive")
-        self._node, self._history, self._new_uploader = node, history, new_uploader
+        self._node = node
+        self._history = history
+        self._new_uploader = new_uploader
         options = node.engine.state.options
         self._interval = options.archive_interval
         self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
@@ -84,7 +86,9 @@ class Archiving(HelperThread):
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._new_worker()
         self._give_up_after = GIVE_UP_AFTER
-        self._upload_at, self._fill_at, self._lag_logged_at = -inf, inf, -inf
+        self._upload_at = -inf
+        self._fill_at = inf
+        self._lag_logged_at = -inf
         self._problem: str | None = None  # why the last job has failed
         self._archived = self._gap = self._needs_log_after = 0  # as in `Archived`
         self._gap_tried = 0  # written by the worker
@@ -162,7 +166,9 @@ class Archiving(HelperThread):
 
     def _look(self, works: bool) -> _View:
         """Note new changes and the others' announcements, and announce the archive's end if `works` (rules 1 and 2)."""
-        node, state, now = self._node, self._node.engine.state, clock()
+        node = self._node
+        state = self._node.engine.state
+        now = clock()
         if (changes := self._changes()) != self._seen:
             since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._looked_at
             self._pending.append(_Pending(state.last_applied, since))
@@ -171,12 +177,15 @@ class Archiving(HelperThread):
             self._archived = 0
             if not self._pending:
                 self._pending.append(_Pending(state.last_applied, now))
-        self._seen, self._looked_at = changes, now
-        is_closing, is_next = self._finished is not None, now >= self._opened_at + self._quiet
+        self._seen = changes
+        self._looked_at = now
+        is_closing = self._finished is not None
+        is_next = now >= self._opened_at + self._quiet
         is_next |= is_closing
         for peer in state.peers.values():
             if (heard := node.archived.get(peer.address)) is not None and now < heard[0] + self._quiet:
-                self._archived, self._gap = max(self._archived, heard[1].index), max(self._gap, heard[1].gap)
+                self._archived = max(self._archived, heard[1].index)
+                self._gap = max(self._gap, heard[1].gap)
                 self._needs_log_after = max(self._needs_log_after, heard[1].needs_log_after)
                 if is_closing:
                     is_next &= not peer.connected
@@ -250,7 +259,8 @@ class Archiving(HelperThread):
         self._note_problem("a request got no answer")
 
     def _next_job(self, view: _View) -> Callable[[], None] | None:
-        now, uploader = clock(), self._uploader
+        now = clock()
+        uploader = self._uploader
         if not view.may_upload:
             uploader.forget()  # another member changes the archive meanwhile
         elif self._pending:
@@ -272,11 +282,13 @@ class Archiving(HelperThread):
 
     def _end_job(self, job: Call[None]) -> bool:
         """Log the outcome of a job that has ended. Returns whether it has succeeded."""
-        self._job, error = None, job.exception()
+        self._job = None
+        error = job.exception()
         if error is None:
             if self._problem is not None:
                 logger.info("%s: the archive %s works again", self._node.engine.address, self._uploader)
-            self._problem, self._give_up_after = None, GIVE_UP_AFTER
+            self._problem = None
+            self._give_up_after = GIVE_UP_AFTER
             return True
         self._note_problem(str(error) if isinstance(error, ReplidictError | OSError) else repr(error))
         return False
@@ -289,7 +301,8 @@ class Archiving(HelperThread):
             self._log_throttle.log("the archive", clock(), text, logging.ERROR)
 
     def _log_lag(self, view: _View) -> None:
-        now, lag = clock(), self.lag()
+        now = clock()
+        lag = self.lag()
         self._log_throttle.tick(now)
         if lag < 2 * self._interval + LATE_AFTER or self._problem is not None or now < self._lag_logged_at + 60:
             return

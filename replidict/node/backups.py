@@ -79,7 +79,8 @@ class Backups:
 
     def __init__(self, node: RaftNode, directory: Path) -> None:
         """`directory` is the node's directory."""
-        self._node, self._directory = node, directory
+        self._node = node
+        self._directory = directory
         self._readers: list[int] = []  # the thread id of each backup that is reading the node's file
         self._ended: ReplidictError | None = None
 
@@ -129,7 +130,8 @@ class Backups:
             raise not_made(target, error) from error
 
     def _origin(self) -> schema.Origin:
-        identity, now = self._node.store.identity, dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+        identity = self._node.store.identity
+        now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         return schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
 
     @property
@@ -286,9 +288,14 @@ POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
 EXTRAS = 2  # one for each half of the history
 
-LARGE_BYTES, HISTORY_SHARE, LONGEST = 8 * 1024 * 1024, 0.1, 6 * 3600.0
-"""Rule 5 applies if the last snapshot has `LARGE_BYTES`, until the history is this share of its size, or until it is
-`LONGEST` seconds old."""
+LARGE_BYTES = 8 * 1024 * 1024
+"""Rule 5 applies if the last snapshot has this many bytes."""
+
+HISTORY_SHARE = 0.1
+"""Rule 5 ends when the history is this share of the last snapshot's size."""
+
+LONGEST = 6 * 3600.0
+"""Rule 5 ends when the last snapshot is this many seconds old."""
 
 
 class Automatic(HelperThread):
@@ -298,7 +305,10 @@ class Automatic(HelperThread):
         """`directory` is the node's directory. If a process was killed while it was making a snapshot, this removes the
         unfinished file."""
         super().__init__(self._make_due, "snapshots")
-        self._backups, self._home, self._directory, self._retain = backups, directory, directory / SNAPSHOTS, retain
+        self._backups = backups
+        self._home = directory
+        self._directory = directory / SNAPSHOTS
+        self._retain = retain
         self._ids = node_ids(store.identity, store.recovered)
         self._not_before = self._no_extra_before = -inf
         self._complained = False
@@ -365,10 +375,8 @@ class Automatic(HelperThread):
         freed = 0
         extras = [file for file in self._own if EXTRA in file.name]
         if extras:
-            self._own, self._no_extra_before = (
-                [file for file in self._own if file not in extras],
-                clock() + POLL_INTERVAL,
-            )
+            self._own = [file for file in self._own if file not in extras]
+            self._no_extra_before = clock() + POLL_INTERVAL
             for file in extras:
                 with suppress(OSError):  # it has just been deleted
                     freed += (self._home / file.name).stat().st_size

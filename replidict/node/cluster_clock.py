@@ -38,8 +38,11 @@ class ClockKeeper:
     """The cluster's clock on one node. Any thread may call `now`. The rest is for the node's thread."""
 
     def __init__(self, engine: Engine, machine: StateMachine, last_run: LastRun) -> None:
-        self._engine, self._machine, self._last_run = engine, machine, last_run
-        now, offset = engine.clock(), last_run.offset
+        self._engine = engine
+        self._machine = machine
+        self._last_run = last_run
+        now = engine.clock()
+        offset = last_run.offset
         counted = 0 if offset is None else floor(now * 1000) + offset
         # The last known cluster time, and the local time at which this node learned it.
         self._last_sync = (max(machine.coordination.clock.now, counted), now)
@@ -84,10 +87,13 @@ class ClockKeeper:
         if engine.state.term == self._term:
             return
         self._term = engine.state.term
-        self._ticked, self._tick_index, self._expiring = self._machine.coordination.clock.now, 0, 0
+        self._ticked = self._machine.coordination.clock.now
+        self._tick_index = 0
+        self._expiring = 0
         for entry in engine.log.entries_from(engine.state.last_applied + 1, 1 << 62):
             if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
-                self._ticked, self._tick_index = max(self._ticked, tick.milliseconds), entry.index
+                self._ticked = max(self._ticked, tick.milliseconds)
+                self._tick_index = entry.index
         self._sync(max(self.now(), self._ticked))
 
     def note_time(self) -> None:

@@ -102,14 +102,16 @@ class FeatureLevel:
         """Record all programs of one kind that use this node and run an earlier release (rule 5). Each has a name, and
         the level of its release."""
         if old_programs != self._old_programs.get(kind, []):
-            before, self._old_programs[kind] = self._ceiling, old_programs
+            before = self._ceiling
+            self._old_programs[kind] = old_programs
             self._begin_wait(above=min(before, self._ceiling))
             self._engine.needs_full_step = True
 
     def limit(self, kind: str, max_level: int) -> None:
         """Record the lowest `max_feature_level` among the programs of one kind (rule 8)."""
         if max_level != self._limits.get(kind, THIS.level):
-            before, self._limits[kind] = self._ceiling, max_level
+            before = self._ceiling
+            self._limits[kind] = max_level
             self._begin_wait(above=min(before, self._ceiling))
             self._warn_if_above_limit()
             self._engine.needs_full_step = True
@@ -173,7 +175,8 @@ class FeatureLevel:
             self._warn_if_above_limit()
         self._disconnect_older()  # in every step, because a node with an older release may have connected
         if engine.state.term != self._term:
-            self._term, self._last_change_at = engine.state.term, engine.clock()
+            self._term = engine.state.term
+            self._last_change_at = engine.clock()
         if engine.machine.level >= self.release.level:
             engine.links.hold_levels({})
             return
@@ -239,14 +242,16 @@ class FeatureLevel:
 
     def _note_blockers(self) -> None:
         """Notice when the obstacles to any level change, and log those to the highest."""
-        engine, highest = self._engine, self.release.level
+        engine = self._engine
+        highest = self.release.level
         blockers = {level: why for level in {*self._levels_ahead, highest} if (why := self._blocker(level))}
         if blockers == self._blockers:
             return
         if (blocker := blockers.get(highest)) and blocker != self._blockers.get(highest):
             severity = logging.WARNING if self._programs() else logging.INFO
             logger.log(severity, "%s: feature level %d waits, because %s", engine.address, highest, blocker)
-        self._blockers, self._last_change_at = blockers, engine.clock()
+        self._blockers = blockers
+        self._last_change_at = engine.clock()
 
     def _disconnect_older(self) -> None:
         engine = self._engine

@@ -50,8 +50,11 @@ LIMIT = 256 * 1024 * 1024
 MARGIN = 32 * 1024 * 1024
 """How many bytes of the disk the history leaves free."""
 
-SEGMENT_ENTRIES, SEGMENT_BYTES = 4096, 1024 * 1024
-"""A segment is due when this many entries, or this many bytes, are only in the Raft log."""
+SEGMENT_ENTRIES = 4096
+"""A segment is due when this many entries are only in the Raft log."""
+
+SEGMENT_BYTES = 1024 * 1024
+"""A segment is due when this many bytes are only in the Raft log."""
 
 MOST_BYTES = 4 * 1024 * 1024
 """About the size of the largest segment. The GIL is held while it is encoded."""
@@ -65,7 +68,10 @@ class LocalHistory:
 
     def __init__(self, node: RaftNode, directory: Path, automatic: Automatic, options: Options) -> None:
         """Call this before the node applies or deletes any entry, and `begin` before its thread starts."""
-        self._node, self._store, self._automatic, self._directory = node, node.store, automatic, directory
+        self._node = node
+        self._store = node.store
+        self._automatic = automatic
+        self._directory = directory
         self._is_on = options.snapshot_retain > 0
         self._due_entries = min(options.log_retain // 2 + 1, SEGMENT_ENTRIES)
         self._folder = Folder(directory / HISTORY / node_ids(self._store.identity, self._store.recovered)[-1])
@@ -89,7 +95,8 @@ class LocalHistory:
         automatic.on_pruned = self._drop_before_snapshots
 
     def _load(self) -> None:
-        store, folder = self._store, self._folder
+        store = self._store
+        folder = self._folder
         make_folder(folder.path)
         names = folder.names()
         for name in names:
@@ -174,7 +181,8 @@ class LocalHistory:
         return log.entries_from(index + 1, MOST_BYTES, self._node.engine.state.last_applied if last is None else last)
 
     def _is_due(self) -> bool:
-        log, written = self._store.log, max(self._written, self._store.log.start.index)
+        log = self._store.log
+        written = max(self._written, self._store.log.start.index)
         behind = self._node.engine.state.last_applied - written
         if written < self._wanted:
             return True
@@ -273,7 +281,8 @@ class LocalHistory:
 
     def _bytes_after(self, index: int) -> float:
         """Return the size of the segments that lead from this index to the Raft log, or infinity if there is a gap."""
-        reached, size = self._store.log.start.index, 0
+        reached = self._store.log.start.index
+        size = 0
         for file, file_size in reversed(self._segments.copy()):
             if file.last > index:
                 size += file_size
@@ -294,12 +303,15 @@ class LocalHistory:
     def _ordinary_segments(self) -> list[tuple[SegmentFile, int]]:
         """Return the segments that are not stand-ins (rule 6), oldest first."""
         allowances = deque(self._automatic.stand_in_bytes().items())
-        ordinary, left, reached = [], 0.0, 0
+        ordinary = []
+        left = 0.0
+        reached = 0
         for file, size in self._segments.copy():
             while allowances and allowances[0][0] < file.last:
                 reached, left = allowances.popleft()
             if left > 0 and file.first <= reached + 1:
-                reached, left = file.last, left - size
+                reached = file.last
+                left = left - size
             else:
                 ordinary.append((file, size))
         return ordinary
@@ -318,7 +330,8 @@ class LocalHistory:
 
     def _drop_before_snapshots(self) -> None:
         """Delete the segments before the newest snapshot that none leads to, and the histories of earlier nodes."""
-        indexes, reached = self._automatic.indexes, -inf
+        indexes = self._automatic.indexes
+        reached = -inf
         for file, size in self._segments.copy():
             if file.first <= reached + 1 or any(file.first - 1 <= index < file.last for index in indexes):
                 reached = file.last

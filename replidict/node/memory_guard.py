@@ -26,24 +26,41 @@ from replidict.runtime.memory import release_freed_memory
 
 logger = Logger(__name__)
 
-MARGIN_SHARE, LARGEST_MARGIN = 1 / 8, 64 * MiB
-"""The margin is this share of the memory, but at most this many bytes."""
+MARGIN_SHARE = 1 / 8
+"""The margin is this share of the memory."""
 
-SMALL_HISTORY, SMALL_LOG = 8 * MiB, MiB
-"""The sizes of the caches while memory is short (rule 1)."""
+LARGEST_MARGIN = 64 * MiB
+"""The largest margin, in bytes."""
 
-DOUBLINGS, SMALLEST_WRITE = 24, 512
-"""For rule 2: how often the size of the largest write doubles within the margin, and below which size none is left."""
+SMALL_HISTORY = 8 * MiB
+"""The size of the watch history while memory is short (rule 1)."""
+
+SMALL_LOG = MiB
+"""The size of the log's cache while memory is short (rule 1)."""
+
+DOUBLINGS = 24
+"""How often the size of the largest write doubles within the margin (rule 2)."""
+
+SMALLEST_WRITE = 512
+"""Below this size in bytes, no write is left (rule 2)."""
 
 RELEASE_EVERY = 0.25
 """The shortest time between two releases of freed memory, in seconds."""
 
-SHRUNK, FURTHER, LEAST = 0.95, 1 / 8, 1 / 4
-"""For rule 3: the share of its size to which the dict must shrink, the share of the remaining memory that the process
-may then use, and the share of the margin that it may never use."""
+SHRUNK = 0.95
+"""The share of its size to which the dict must shrink (rule 3)."""
 
-FASTEST_GROWTH, PAUSES = 1024 * MiB, (0.01, 5.0)
-"""For rule 4: how fast a node can grow in bytes per second, and the shortest and the longest pause in seconds."""
+FURTHER = 1 / 8
+"""The share of the remaining memory that the process may then use (rule 3)."""
+
+LEAST = 1 / 4
+"""The share of the margin that the process may never use (rule 3)."""
+
+FASTEST_GROWTH = 1024 * MiB
+"""How fast a node can grow, in bytes per second (rule 4)."""
+
+PAUSES = (0.01, 5.0)
+"""The shortest and the longest pause, in seconds (rule 4)."""
 
 
 class MemoryGuard:
@@ -51,7 +68,9 @@ class MemoryGuard:
 
     def __init__(self, name: str, memory: int, measure: Callable[[], int | None]) -> None:
         """`measure` returns how many of the process's `memory` bytes are left, or None if that is unknown."""
-        self._name, self._memory, self._measure = name, memory, measure
+        self._name = name
+        self._memory = memory
+        self._measure = measure
         self._margin = self._least_left = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
         self._due = self._release_due = -inf
         self._peak = 0  # the largest size of the dict since its shrinking last lifted a refusal
@@ -67,7 +86,8 @@ class MemoryGuard:
         self._peak = max(self._peak, dict_bytes)
         if now < self._due:
             return
-        left, (shortest, longest) = self._left(now), PAUSES
+        left = self._left(now)
+        shortest, longest = PAUSES
         if left is None:
             self._due = now + longest
             return

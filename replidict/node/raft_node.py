@@ -112,7 +112,8 @@ class RaftNode(DictCopy, EngineListener):
         if memory is not None:
             arguments["options"] = fitted(arguments["options"], memory, store.identity.address)
             store.log.most_memory = min(store.log.most_memory, int(memory * LOG_SHARE))
-        self.store, options = store, arguments["options"]
+        self.store = store
+        options = arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
         store.finish_opening()
@@ -123,7 +124,8 @@ class RaftNode(DictCopy, EngineListener):
         self.wall_clock = arguments.get("wall_clock", self.wall_clock)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
         self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, self.proposals, memory)
-        directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
+        directory = arguments["snapshot_directory"]
+        bytes_per_second = options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)
         self.after_step: tuple[Callable[[], None], ...] = ()
@@ -171,7 +173,8 @@ class RaftNode(DictCopy, EngineListener):
 
     def _enter(self, beginning: InitialState) -> None:
         """Become a member of the cluster that the newcomer has founded or joined."""
-        own, members = self.engine.address, beginning.members
+        own = self.engine.address
+        members = beginning.members
         known = named_among([*members.voters, *members.learners], own)
         self.store.enter(Identity(beginning.cluster_id, beginning.node_id, known), members)
         if known != own:
@@ -280,7 +283,8 @@ class RaftNode(DictCopy, EngineListener):
         Otherwise readers would have to wait until a majority has the `Tick` on disk. All entries before the `Tick` must
         already be applied, because one of them may extend a key's ttl.
         """
-        state, machine = self.engine.state, self.machine
+        state = self.engine.state
+        machine = self.machine
         self.reads.ahead = False
         if machine.coordination.leases.expiring and state.last_applied == state.commit_index:
             for entry in state.log.entries_from(state.last_applied + 1, 0):
@@ -305,7 +309,8 @@ class RaftNode(DictCopy, EngineListener):
             self.history.reset()  # watchers may have seen later changes, which are lost
         self._last_run.note_leases(self.leases.ids)
         self.leases.end_leases_of(self._last_run.dead_leases)
-        last_index, now = engine.log.last_index, self.cluster_clock.now()
+        last_index = engine.log.last_index
+        now = self.cluster_clock.now()
         while engine.state.members.voters == {engine.state.address} and (
             engine.state.last_applied < last_index or self.machine.coordination.clock.is_due(now) or self.proposals.busy
         ):
@@ -378,7 +383,8 @@ class RaftNode(DictCopy, EngineListener):
     def _has_received_data(self) -> bool:
         """Whether this copy includes what the cluster had when this node joined, or when it last heard from the leader.
         A new leader's commit index may be too low, so the copy must also include an entry of its term."""
-        state, told = self.engine.state, self.engine.follower.leader_commit
+        state = self.engine.state
+        told = self.engine.follower.leader_commit
         if 0 < self.store.joined_at <= state.last_applied or self.reads.ready:
             return True
         return state.log.term_at(state.last_applied) == state.term > 0 and (
@@ -390,7 +396,8 @@ class RaftNode(DictCopy, EngineListener):
         if self.read_only is not None:
             self._step_read_only()
             return
-        engine, history = self.engine, self.history
+        engine = self.engine
+        history = self.history
         engine.keep_alive.busy_since = inf
         # A short step only sends and applies log entries and starts reads. That is enough if nothing else has happened
         # since the last step, and no timer is due.
@@ -504,7 +511,8 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def has_new_calls(self) -> bool:
         """A member also takes part in the writes and reads of the other members."""
-        before, self._calls_seen = self._calls_seen, self.machine.revision + self.engine.read_index.served
+        before = self._calls_seen
+        self._calls_seen = self.machine.revision + self.engine.read_index.served
         return super().has_new_calls() or self._calls_seen != before
 
     @override
@@ -569,14 +577,16 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def slow_link(self) -> str | None:
         state = self.engine.state
-        leader, behind = state.leading_peer, self.clock() - self.engine.read_index.fresh_as_of
+        leader = state.leading_peer
+        behind = self.clock() - self.engine.read_index.fresh_as_of
         if leader is None or self.stuck is not None:
             return None
         return blame_link_to_leader("this node", state.address_of(leader.address), behind, state.options)
 
     @override
     def status(self) -> Status:
-        engine, store = self.engine, self.store
+        engine = self.engine
+        store = self.store
         role: Any = engine.state.role.value
         members = engine.state.members
         if engine.state.address in members.learners or members.has_forgotten(store.identity.node_id):
@@ -584,7 +594,8 @@ class RaftNode(DictCopy, EngineListener):
         stopped = self.failure is not None
         if stopped:
             role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
-        peers, addresses = list(engine.peers.values()), engine.state.shown()
+        peers = list(engine.peers.values())
+        addresses = engine.state.shown()
 
         def shown(name: str | None) -> str | None:
             return None if stopped or name is None else addresses.get(name, name)
@@ -593,7 +604,8 @@ class RaftNode(DictCopy, EngineListener):
             return tuple(sorted(addresses.get(name, name) for name in names))
 
         digest_index, digest = self.machine.digested
-        scrubbed, now = self.scrubber.ended, engine.clock()
+        scrubbed = self.scrubber.ended
+        now = engine.clock()
         zones = engine.autopilot.zones()
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,

@@ -38,18 +38,26 @@ RESERVE = 128 * MiB
 LOG_RESERVE = 32 * MiB
 """The most that is set aside for log entries: the cached ones, and those that the state table doesn't include yet."""
 
-HISTORY_SHARE, LOG_SHARE = 1 / 16, 1 / 32
-"""The shares of the memory for the watch history of a full dict (rule 4), and for the log entries in memory."""
+HISTORY_SHARE = 1 / 16
+"""The share of the memory for the watch history of a full dict (rule 4)."""
 
-SHARE, SHARE_ALONE = 0.45, 0.7
-"""The dict's share of the remaining memory, with and without an address (rule 3)."""
+LOG_SHARE = 1 / 32
+"""The share of the memory for log entries."""
+
+SHARE = 0.45
+"""The dict's share of the remaining memory, if the node has an address (rule 3)."""
+
+SHARE_ALONE = 0.7
+"""The dict's share of the remaining memory, if the node has no address (rule 3)."""
 
 LEAST_SHARE = 1 / 8
 """The dict's share of all memory if there is too little for `RESERVE`."""
 
-WARN_AT, WARN_AGAIN_BELOW = 0.8, 0.7
-"""The node logs a warning when the dict reaches the first share of its limit, and again once it has been below the
-second."""
+WARN_AT = 0.8
+"""The node logs a warning when the dict reaches this share of its limit."""
+
+WARN_AGAIN_BELOW = 0.7
+"""The warning can be repeated once the dict has been below this share."""
 
 
 def fitted(options: Options, memory: int, address: str) -> Options:
@@ -72,7 +80,10 @@ class LimitKeeper:
         self, engine: Engine, level: FeatureLevel, history: History, proposals: Proposals, memory: int | None
     ) -> None:
         """`memory` is how many bytes this process may use, if that is known."""
-        self._engine, self._level, self._history, self._memory = engine, level, history, memory
+        self._engine = engine
+        self._level = level
+        self._history = history
+        self._memory = memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
         self._has_warned = False
         self._refusals = 0
@@ -85,7 +96,8 @@ class LimitKeeper:
     @property
     def is_outdated(self) -> bool:
         """Whether the state could have this node's limit, but has another one."""
-        state, machine = self._engine.state, self._engine.machine
+        state = self._engine.state
+        machine = self._engine.machine
         logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)
         return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
 
@@ -94,7 +106,8 @@ class LimitKeeper:
         engine = self._engine
         if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
-        size, refusals = size_of(engine.machine), engine.machine.refused_as_full
+        size = size_of(engine.machine)
+        refusals = engine.machine.refused_as_full
         self.fit_memory(size)
         if (limit := engine.machine.size_limit) is None:
             return
@@ -109,7 +122,9 @@ class LimitKeeper:
 
     def fit_memory(self, size: int) -> None:
         """Size the caches for a dict of `size` bytes (rule 4), and do what the `MemoryGuard` decides."""
-        engine, guard, memory = self._engine, self._guard, self._memory
+        engine = self._engine
+        guard = self._guard
+        memory = self._memory
         if memory is None:
             return
         options = engine.state.options
@@ -134,7 +149,8 @@ class LimitKeeper:
         )
 
     def _propose(self) -> None:
-        engine, state = self._engine, self._engine.state
+        engine = self._engine
+        state = self._engine.state
         term, known = self._proposed
         if term != state.term:
             known = {} if engine.machine.size_limit is None else engine.machine.size_limit.members

@@ -29,14 +29,18 @@ class NodeOrigin(UploadOrigin):
 
     def __init__(self, node: RaftNode, history: LocalHistory, backups: Backups, directory: Path, advice: str) -> None:
         """`directory` is the node's. If a process was killed while it uploaded a snapshot, this removes the file."""
-        self._node, self._history, self._backups, self._directory = node, history, backups, directory
+        self._node = node
+        self._history = history
+        self._backups = backups
+        self._directory = directory
         self.restore_advice = advice
         for left in directory.glob(f"{UPLOADING}*"):
             remove(left)
 
     @override
     def facts(self) -> NodeFacts:
-        node, machine = self._node, self._node.machine
+        node = self._node
+        machine = self._node.machine
         return NodeFacts(node.origin, node.store.identity.cluster_id, machine.applied_index, machine.revision)
 
     @override

@@ -63,7 +63,8 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
     """Return the row of an answer."""
-    leases, value = machine.coordination.leases, item.value if values else b""
+    leases = machine.coordination.leases
+    value = item.value if values else b""
     if (expiring := leases.expiring.get(item.position)) is None:
         return Row(item.key, value, item.revision, item.position, None, None, job)
     deadline = leases.deadline(item.position)
@@ -71,7 +72,9 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
 
 
 def _find(copy: DictCopy, query: q.Find) -> Answer:
-    machine, expected, changed = copy.machine, query.expected, None
+    machine = copy.machine
+    expected = query.expected
+    changed = None
     items = machine.items if in_node_thread() else machine.readable  # partial copies don't hide expired keys
     rows = [row_of(machine, item) for key in canonical_keys(query.keys) if (item := items.get(key)) is not None]
     if expected is not None:
@@ -83,7 +86,8 @@ def _find(copy: DictCopy, query: q.Find) -> Answer:
 def _pairs(copy: DictCopy, query: q.Pairs) -> Answer:
     machine = copy.machine
     if query.prefix is None:
-        revision, items = machine.settled, [item for _, item in machine.copy().items()]
+        revision = machine.settled
+        items = [item for _, item in machine.copy().items()]
     else:
         after = None if query.after is None else q.unpack_text(query.after)
         revision, pairs = pairs_in_order(machine, q.unpack_text(query.prefix), after, query.limit, query.reverse)
@@ -123,7 +127,9 @@ def _holders(copy: DictCopy, query: q.Holders) -> Answer:
 
 def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
     # Read the last number before the entries, and the numbering after them: see `api.streams`.
-    machine, prefix, after = copy.machine, query.prefix, query.after
+    machine = copy.machine
+    prefix = query.prefix
+    after = query.after
     last = last_of(copy, prefix)
     if query.since is not None:
         after = last

@@ -300,8 +300,10 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
     keys = [key for key, _ in listed]
     if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
         with suppress(EncodingError):  # the loop below raises it again, and names the key
-            data, values = encode_all(keys), encode_all([value for _, value in listed])
-            longest, largest = max(map(len, data), default=0), max(map(len, values), default=0)
+            data = encode_all(keys)
+            values = encode_all([value for _, value in listed])
+            longest = max(map(len, data), default=0)
+            largest = max(map(len, values), default=0)
             if longest <= options.max_key_bytes and largest <= options.max_value_bytes:
                 return list(zip(data, values, strict=True))
     encoded = []
@@ -365,25 +367,32 @@ def in_commands(
     """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, and
     `most_keys` the maximum `weight_of` its keys, but a larger entry gets a group of its own. Yields each group with its
     size. `more` is the overhead of each entry in bytes, on top of its key and value."""
-    start, size = 0, sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
+    start = 0
+    size = sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
     if size <= min(most, most_keys):  # no key weighs more than its bytes
         yield encoded, size
         return
     size = keys = 0
     for end, (key, value) in enumerate(encoded):
-        length, weight = len(key) + len(value) + more, weight_of(key)
+        length = len(key) + len(value) + more
+        weight = weight_of(key)
         if end > start and (size + length > most or keys + weight > most_keys):
             yield encoded[start:end], size
-            start, size, keys = end, 0, 0
-        size, keys = size + length, keys + weight
+            start = end
+            size = 0
+            keys = 0
+        size = size + length
+        keys = keys + weight
     yield encoded[start:], size
 
 
 def warn_caller(text: str) -> None:
     """Issue a `UserWarning` that points at the program's line, however deep the call is."""
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_PROGRAM:
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(text, UserWarning, stacklevel=level)
 
 
@@ -404,7 +413,8 @@ def warn_of_options(named: Mapping[str, Any]) -> None:
     """Warn a caller of `update` whose keyword arguments look like options of `set`."""
     options = [name for name in ("ttl", "lease", "fence", "timeout") if name in named]
     if options:
-        names, given = ", ".join(map(repr, options)), ", ".join(f"{name}=..." for name in options)
+        names = ", ".join(map(repr, options))
+        given = ", ".join(f"{name}=..." for name in options)
         warnings.warn(
             f"update() stores {names} as a key, as dict does: if you mean the option, write set_many(items, {given}); "
             f"if you mean the key, update({{{options[0]!r}: ...}})",

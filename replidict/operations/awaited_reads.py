@@ -47,11 +47,14 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
 
 def reading(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
     """Call a function. Each time that it needs the node, wait for the answer and call the function again."""
-    copy, answers = waiter.copy, Answers()
-    deadline, left = copy.clock() + seconds, seconds
+    copy = waiter.copy
+    answers = Answers()
+    deadline = copy.clock() + seconds
+    left = seconds
     yield from waiter.until_readable(seconds)
     while True:
-        outer, _reading.current = _reading.current, (copy, answers)
+        outer = _reading.current
+        _reading.current = (copy, answers)
         try:
             return function()
         except Unanswered:

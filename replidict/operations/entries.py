@@ -55,7 +55,8 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
     `adopting` has turned them into a queue."""
     machine = copy.machine
     for _ in range(PAUSES):
-        settled, index = machine.settled, machine.coordination.queues.indexes.get(prefix)
+        settled = machine.settled
+        index = machine.coordination.queues.indexes.get(prefix)
         if index is None:
             check_kind(copy, prefix, jobs=True)
             return len(entries_of(copy, prefix)), 0, 0, 0
@@ -88,7 +89,8 @@ def jobs_of(
                 found.append(pair)
         if size is None or len(numbers) < size:
             break
-        after, size = numbers[-1], 2 * size
+        after = numbers[-1]
+        size = 2 * size
     return found[:limit]
 
 
@@ -103,7 +105,8 @@ def _candidates(copy: DictCopy, prefix: str, state: JobState | None, after: int,
 
 def _job(copy: DictCopy, prefix: str, number: int) -> tuple[JobRecord, Item] | None:
     """Return a copy of a job's record, and the item of its key, or None if there is no such job."""
-    queues, item = copy.machine.coordination.queues, copy.machine.find(key_of(prefix, number))
+    queues = copy.machine.coordination.queues
+    item = copy.machine.find(key_of(prefix, number))
     if item is None:
         return None
     job = queues.jobs.get(item.position)

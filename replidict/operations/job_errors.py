@@ -8,8 +8,11 @@ from itertools import islice
 from replidict.errors import ReplidictError
 from replidict.machine.queues import ERROR_MAX
 
-SHOWN_MAX, VISITED_MAX = 8, 1000
-"""How many exceptions a text names, and how many members of groups and causes are looked at."""
+SHOWN_MAX = 8
+"""How many exceptions a text names."""
+
+VISITED_MAX = 1000
+"""How many members of groups and causes are looked at."""
 
 
 def error_text(reason: str | BaseException, unrelated: BaseException | None = None) -> str:
@@ -36,7 +39,8 @@ def error_text(reason: str | BaseException, unrelated: BaseException | None = No
 def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[tuple[str, BaseException]]:
     """Yield an exception and those behind it, each with the words that lead to it. The members of a group come before
     the group, whose own message rarely says much."""
-    stack, seen = [("", error, False)], {id(error)}
+    stack = [("", error, False)]
+    seen = {id(error)}
     while stack:
         link, error, is_opened = stack.pop()
         if isinstance(error, BaseExceptionGroup) and not is_opened:
@@ -55,9 +59,11 @@ def _causes(error: BaseException, unrelated: BaseException | None) -> list[tuple
     """Return the cause that a traceback would show, if it explains anything."""
     if error.__suppress_context__:
         # This package's errors quote their cause.
-        link, cause = "; caused by ", None if isinstance(error, ReplidictError) else error.__cause__
+        link = "; caused by "
+        cause = None if isinstance(error, ReplidictError) else error.__cause__
     else:
-        link, cause = "; while handling ", error.__context__
+        link = "; while handling "
+        cause = error.__context__
     # Every timeout of asyncio is caused by a `CancelledError`, which is not an `Exception`.
     return [(link, cause)] if isinstance(cause, Exception) and cause is not unrelated else []
 

@@ -55,7 +55,10 @@ class Keyspace:
         self, copy: DictCopy, options: Options, prefix: str = "", warned: Warned | None = None, ask: Asker | None = None
     ) -> None:
         """By default, `ask` blocks the calling thread."""
-        self._copy, self.machine, self.options, self.prefix = copy, copy.machine, options, prefix
+        self._copy = copy
+        self.machine = copy.machine
+        self.options = options
+        self.prefix = prefix
         self._ask = ask
         self.warned = Warned() if warned is None else warned
         self.map = SubMap(copy.machine, prefix, self.warned) if prefix else copy.machine
@@ -328,7 +331,9 @@ class SubMap:
     that readers need."""
 
     def __init__(self, machine: StateMachine, prefix: str, warned: Warned) -> None:
-        self._machine, self._prefix, self._warned = machine, prefix, warned
+        self._machine = machine
+        self._prefix = prefix
+        self._warned = warned
 
     @property
     def readable(self) -> Self:

@@ -90,14 +90,16 @@ def write_if_unchanged(
             called, and that list is returned with the answer None.
     """
     copy = waiter.copy
-    deadline, newer = copy.clock() + seconds, False
+    deadline = copy.clock() + seconds
+    newer = False
     if first is not None or not copy.is_readable:  # `look` would wait until the copy can be read
         result = yield from waiter.write(first or nothing, seconds)
         if isinstance(result, list):
             return result, None  # type: ignore[return-value]  # there is no answer
         newer = True
     while True:
-        write, left = None, seconds
+        write = None
+        left = seconds
         try:
             write, answer = yield from look()
         except Exception as error:
@@ -128,7 +130,8 @@ def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: S
     """Return the operation that increments the number under an encoded key. Raises `TypeError` if `by` or `default` is
     not a number, and `ValueError` if `ttl` is invalid."""
     number(by), number(default)
-    amount, first = encoded_value(by, DEFAULT_CODEC, options), encoded_value(default, DEFAULT_CODEC, options)
+    amount = encoded_value(by, DEFAULT_CODEC, options)
+    first = encoded_value(default, DEFAULT_CODEC, options)
     if ttl is None:
         return cmd.Increment(encoded, amount, first)
     return cmd.IncrementExpiring(encoded, amount, first, milliseconds(ttl_of(ttl)))
@@ -152,7 +155,8 @@ def with_sums(
 
     Raises the same errors as `added` and `ValueCodec.encode`.
     """
-    checks, writes = list(asked.checks), list[cmd.Write]()
+    checks = list(asked.checks)
+    writes = list[cmd.Write]()
     incremented = [each.key for each in asked.writes if isinstance(each, cmd.Increment)]
     items = yield from keyspace.finding(waiter, incremented, seconds)
     so_far: dict[Hashable, bytes | None] = {}
@@ -167,7 +171,8 @@ def with_sums(
                 item = items.get(where)
                 checks.append((write.key, None if item is None else item.revision))
                 so_far[where] = None if item is None else item.value
-            by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
+            by = DEFAULT_CODEC.decode(write.by)
+            default = DEFAULT_CODEC.decode(write.default)
             key = decode_key(write.key)
             total = added(key, so_far[where], by, default, values)
             each = write = cmd.Rewrite(write.key, values.encode(total, key))
@@ -266,7 +271,10 @@ class Operations(Generic[K, V]):
     ) -> None:
         """`is_hidden` says whether the view leaves a key with this encoded value out of its listings."""
         self._is_hidden = is_hidden
-        self._copy, self._keyspace, self._values, self._options = copy, keyspace, values, keyspace.options
+        self._copy = copy
+        self._keyspace = keyspace
+        self._values = values
+        self._options = keyspace.options
 
     def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
         """Encode pairs. If `_store_over` needs the values, also return them, by the id of their encoded form."""
@@ -288,7 +296,8 @@ class Operations(Generic[K, V]):
     def put(self, key: K, value: V, modifiers: Modifiers, present: Item | None = None) -> Prepared:
         """Return a write that stores a value unconditionally. It keeps only the unknown fields that `present` has, or
         else this copy."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
         if self._values.converter is not None:
             data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key, value)
         operation: cmd.Operation = cmd.Put(encoded, data)
@@ -302,12 +311,14 @@ class Operations(Generic[K, V]):
         """Store a value. Returns the revision. Unlike the other operations, this encodes its arguments at once."""
         if not self._values.keeps_unknown:
             return waiter.write(self.put(key, value, modifiers), seconds)
-        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
         return self._set_over(waiter, key, value, encoded, data, lambda _: True, modifiers, seconds)
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
         operation = modifiers.on(cmd.Add(encoded, data))
         is_stored = (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
         if is_stored:
@@ -318,11 +329,9 @@ class Operations(Generic[K, V]):
         self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
     ) -> Steps[bool]:
         """Store a value if the current one equals `expected`. Returns whether it was stored."""
-        encoded, old, data = (
-            self._keyspace.encode_lookup(key),
-            self._values.encode(expected, key),
-            self._values.encode(value, key),
-        )
+        encoded = self._keyspace.encode_lookup(key)
+        old = self._values.encode(expected, key)
+        data = self._values.encode(value, key)
         if encoded is None:
             return False
         is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16  # 1.0 is 9 times as long as 1
@@ -366,7 +375,8 @@ class Operations(Generic[K, V]):
         revision = _revision_of(revision)
         if modifiers.keep_ttl or self._values.converter is not None:
             return (yield from self.set_if(waiter, key, value, revision, modifiers, seconds)) is not None
-        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
+        encoded = self._keyspace.encode_lookup(key)
+        data = self._values.encode(value, key)
         if encoded is None:
             return False
         operation = modifiers.on(cmd.Replace(encoded, data, revision))
@@ -495,7 +505,8 @@ class Operations(Generic[K, V]):
 
     def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(default, key)
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(default, key)
         fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
         size = len(encoded) + max(len(data), self._size_of(key))
         found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
@@ -545,9 +556,12 @@ class Operations(Generic[K, V]):
 
         def look() -> Steps[tuple[Prepared, None]]:
             items = yield from self._keyspace.finding(waiter, [encoded for encoded, _ in pairs], seconds)
-            checks, writes, size = [], list[cmd.Write](), 0
+            checks = []
+            writes = list[cmd.Write]()
+            size = 0
             for encoded, data in pairs:
-                item, key = items.get(canonical_key(encoded)), self._keyspace.decode(encoded)
+                item = items.get(canonical_key(encoded))
+                key = self._keyspace.decode(encoded)
                 merged = self._values.over(None if item is None else item.value, data, key, values[id(data)])
                 checks.append((encoded, _revision_in(item)))
                 writes.append(modifiers.storing(encoded, merged))
@@ -601,7 +615,9 @@ class Operations(Generic[K, V]):
         "stored" or "removed".
         """
         clock = self._copy.consensus.clock
-        deadline, written, results = clock() + seconds, 0, list[cmd.Result]()
+        deadline = clock() + seconds
+        written = 0
+        results = list[cmd.Result]()
         # An entry with overhead may be a check and a write with a ttl.
         most_keys = BATCH_WORK // (3 if more else 1) if self._copy.proposals.has_token else math.inf
         for part, size in in_commands(entries, self._options.max_command_bytes, more, most_keys):

@@ -52,11 +52,17 @@ logger = Logger(__name__)
 LINGER = 0.02
 """How long a request or an ending waits for others to share its batch, in seconds."""
 
-BATCH_MAX, GROWTH = 64, 4
-"""How many jobs are requested at once, and by what factor a queue's share grows while it has a backlog."""
+BATCH_MAX = 64
+"""How many jobs are requested at once."""
 
-QUICK_JOBS, QUICK_SECONDS = 8, 0.1
-"""Removals linger once this many jobs were finished within this time (rule 5)."""
+GROWTH = 4
+"""By what factor a queue's share grows while it has a backlog."""
+
+QUICK_JOBS = 8
+"""Removals linger once this many jobs were finished within `QUICK_SECONDS` (rule 5)."""
+
+QUICK_SECONDS = 0.1
+"""The time within which `QUICK_JOBS` are counted."""
 
 PROBE_EVERY = 0.25
 """How often an outranked queue is checked for more urgent jobs, in seconds (rule 6)."""
@@ -111,8 +117,12 @@ class Prefetcher:
         wake: Callable[[], object],
         priority_of: Callable[[Any], int],
     ) -> None:
-        self._copy, self._codec, self._timeout = copy, codec, timeout
-        self._ttl, self._room, self._wake = ttl, room, wake
+        self._copy = copy
+        self._codec = codec
+        self._timeout = timeout
+        self._ttl = ttl
+        self._room = room
+        self._wake = wake
         self._priority_of = priority_of
         self._queues: dict[str, _Subscription] = {}  # the one that was served longest ago comes first
         self._asked: set[JobRequest] = set()  # not answered yet
@@ -189,7 +199,8 @@ class Prefetcher:
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
                 if request.state is HELD:
-                    earlier, job = self._finishing.get(_version_of(request)), self._begin(request)
+                    earlier = self._finishing.get(_version_of(request))
+                    job = self._begin(request)
                     if earlier is None or not earlier.was_paused:
                         self._plan_probes()
                         return job
@@ -244,8 +255,10 @@ class Prefetcher:
 
     def _taking(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
         yield from adopting(waiter, spec.name, True, self._timeout)
-        request, answer = self._new_request(spec), Pending(waiter)
-        on_change, request.woken = request.woken, answer.finish
+        request = self._new_request(spec)
+        answer = Pending(waiter)
+        on_change = request.woken
+        request.woken = answer.finish
         try:
             self._copy.locks.ask(request, spec, wait=False)
             if not (yield from answer.wait(self._timeout)):
@@ -297,7 +310,8 @@ class Prefetcher:
         """Handle the requests that the cluster has answered, granted or ended."""
         while self._changed:
             request = self._changed.popleft()
-            state, queue = request.state, self._queues.get(request.name)
+            state = request.state
+            queue = self._queues.get(request.name)
             if request in self._taken and request.lease.why:
                 self._error = LeaseLost(f"this worker has lost the jobs that it had taken: {request.lease.why}")
             if queue is None or state is ASKED or not (request in self._asked or request is queue.last):
@@ -398,7 +412,8 @@ class Prefetcher:
 
     def _send(self, takes: bool = True) -> None:
         """Send the endings, and as many requests as there is room for, in one batch."""
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         try:
             for request in ended:
                 self._release(request)

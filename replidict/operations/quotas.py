@@ -18,8 +18,11 @@ from replidict.status import Quota
 
 logger = Logger(__name__)
 
-NO_KEY_FITS, FEW_KEYS_FIT = 260, 1024
-"""Every key takes more than the first of these sizes. Up to the second, a quota probably lacks its unit."""
+NO_KEY_FITS = 260
+"""Every key takes more than this many bytes."""
+
+FEW_KEYS_FIT = 1024
+"""A quota of up to this many bytes probably lacks its unit."""
 
 CROWDED = 0.8
 """Evicting quotas are always full in the end, so together they should stay below this share of the dict's limit."""
@@ -61,7 +64,8 @@ def warn_of_size(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
         return  # the quota is set, so the call must not fail
     if prefix not in sizes:
         return
-    limit, total = waiter.copy.machine.size_limit, sum(sizes.values())
+    limit = waiter.copy.machine.size_limit
+    total = sum(sizes.values())
     if sizes[prefix] <= FEW_KEYS_FIT:
         logger.warning(
             "the quota of %s is only %d bytes, so it evicts nearly every key. Does max_bytes lack a unit, such as MiB?",

@@ -26,7 +26,8 @@ class ReadSet:
     def __init__(self, keyspace: Keyspace) -> None:
         """`keyspace` is that of the whole dict."""
         machine = keyspace.machine
-        self._keyspace, self._machine = keyspace, machine
+        self._keyspace = keyspace
+        self._machine = machine
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
@@ -126,7 +127,8 @@ class ReadSet:
         if prefix:
             copy = in_insertion_order(self.page(prefix, None, None))
         else:
-            copy, self.whole = self._copy_all(), True
+            copy = self._copy_all()
+            self.whole = True
         self._copies[prefix] = copy
         return copy
 
@@ -138,7 +140,8 @@ class ReadSet:
         """Make a transaction that depends on ranges depend on the whole dict instead."""
         if self.ranges:
             self._confirm()
-            self.ranges, self.whole = {}, True
+            self.ranges = {}
+            self.whole = True
 
     def _confirm(self) -> None:
         if self.stale():
@@ -170,12 +173,14 @@ class ReadSet:
         if not same and (self._seen or self.whole):
             self.changed = self._compare() or []
             raise Changed
-        self.revision, self.whole = revision, True
+        self.revision = revision
+        self.whole = True
         return found
 
     def _page_of_range(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
         is_first = not self.has_read
-        readable, (revision, found) = self._machine.readable, self._keyspace.pairs(prefix, after, limit, reverse)
+        readable = self._machine.readable
+        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
         keys = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
         if len(found) == limit:
             last = found[-1][0]
@@ -185,7 +190,8 @@ class ReadSet:
             self.changed = self._compare() or []
             raise Changed
         if is_first:
-            self.revision, self._readable = revision, readable
+            self.revision = revision
+            self._readable = readable
         else:
             self._confirm()
         if not is_storable(keys):
@@ -201,7 +207,8 @@ class ReadSet:
         if changed is not None:
             self.changed = changed
             raise Changed
-        self.revision, self._readable = settled, readable
+        self.revision = settled
+        self._readable = readable
         return found
 
     def _is_at_rest(self, revision: int, readable: object) -> bool:
@@ -240,16 +247,22 @@ class ReadSet:
         if self._is_at_rest(self.revision, self._readable):
             return None
         for _ in range(TRIES):
-            revision, readable = machine.settled, machine.readable
-            keys, same = self._changed_keys(machine.find), all(starmap(self._keyspace.has_summary, self.ranges.items()))
+            revision = machine.settled
+            readable = machine.readable
+            keys = self._changed_keys(machine.find)
+            same = all(starmap(self._keyspace.has_summary, self.ranges.items()))
             if self._is_at_rest(revision, readable):
                 break
         else:
-            revision, readable, copy = machine.settled, machine.readable, machine.copy()
-            keys, same = self._changed_keys(copy.get), summaries(copy, self.ranges) == [*self.ranges.values()]
+            revision = machine.settled
+            readable = machine.readable
+            copy = machine.copy()
+            keys = self._changed_keys(copy.get)
+            same = summaries(copy, self.ranges) == [*self.ranges.values()]
         if keys or not same:
             return keys
-        self.revision, self._readable = revision, readable
+        self.revision = revision
+        self._readable = readable
         return None
 
 

@@ -64,13 +64,15 @@ class Answers:
     def changed_between_runs(self, reads: ReadSet) -> list[Hashable] | None:
         """Take the reads of a run that was ended, and compare them with those of the previous run. The result is as for
         `ReadSet.changed`."""
-        earlier, self._reads = self._reads, reads
+        earlier = self._reads
+        self._reads = reads
         return None if earlier is None else reads.changed_since(earlier)
 
     def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
         """Get the missing answer within `seconds`. If the transaction `is_late`, it gets only a few answers, so that a
         body that reads new keys in each run comes to an end."""
-        query, self.missing = self.missing, None
+        query = self.missing
+        self.missing = None
         assert query is not None
         if is_late and len(self._known) >= FEW:
             raise ReplidictError(
@@ -112,7 +114,8 @@ class RemoteReadSet(ReadSet):
 
     @override
     def find(self, key: Hashable) -> Item | None:
-        is_copied, machine = self._copy.copies(key), self._machine
+        is_copied = self._copy.copies(key)
+        machine = self._machine
         if not is_copied and self._copies:  # a listing lacks the keys that may not be read
             self._copy.check_access(Touch("key", key, writes=False))
         if (is_copied and not self._needs_node) or self.copy_with(key if isinstance(key, str) else "") is not None:
@@ -121,13 +124,16 @@ class RemoteReadSet(ReadSet):
             return None
         if (seen := self._seen.get(key)) is not None:
             return None if isinstance(seen, bytes) else seen
-        self._needs_node, is_checked = True, not is_copied and len(self._seen) <= FEW
+        self._needs_node = True
+        is_checked = not is_copied and len(self._seen) <= FEW
         if is_copied:
             revision, item = within_a_step(machine, lambda: machine.find(key))
             is_exact = revision == machine.revision
         else:
             answer = self._checked(Find([encoded])) if is_checked else self._keyspace.ask(Find([encoded]))
-            revision, item, is_exact = answer.revision, next(iter(answer.rows), None), True
+            revision = answer.revision
+            item = next(iter(answer.rows), None)
+            is_exact = True
         self._seen[key] = encoded if item is None else item
         is_older = item is not None and item.revision <= self.revision <= revision
         if not (is_older or (is_exact and revision == self.revision)):
@@ -143,7 +149,8 @@ class RemoteReadSet(ReadSet):
         added = sum(there - (self.find(key) is not None) for key, there in present.items())
         self._needs_node = True
         count = self._checked(Find([])).count
-        self.ranges, self.whole = {}, True
+        self.ranges = {}
+        self.whole = True
         return count + added
 
     @override
@@ -163,7 +170,8 @@ class RemoteReadSet(ReadSet):
             if keys or self.whole or (self.ranges and summaries(items, self.ranges) != [*self.ranges.values()]):
                 self.changed = keys
                 raise Changed
-        self.revision, self.ranges = revision, {}
+        self.revision = revision
+        self.ranges = {}
         return items
 
     @override

@@ -45,11 +45,17 @@ from replidict.status import Quota
 
 logger = Logger(__name__)
 
-KEYS_AT_ONCE, BYTES_AT_ONCE = 1000, 256 * 1024
-"""The limits of one command."""
+KEYS_AT_ONCE = 1000
+"""How many keys one command may have."""
 
-READ_BYTES, UNKNOWN_BYTES = 2 * 1024 * 1024, 64 * 1024
-"""About how many bytes of values are read at a time, and the least size assumed for a value that has changed."""
+BYTES_AT_ONCE = 256 * 1024
+"""How many bytes one command may have."""
+
+READ_BYTES = 2 * 1024 * 1024
+"""About how many bytes of values are read at a time."""
+
+UNKNOWN_BYTES = 64 * 1024
+"""The least size that is assumed for a value that has changed."""
 
 COUNT_TRIES = 5
 
@@ -89,7 +95,9 @@ class Reverting:
 
     def __init__(self, keyspace: Keyspace, past: StateMachine, past_now: Callable[[], int]) -> None:
         """`past_now` returns the present time on the clock of `past`, in milliseconds."""
-        self._keyspace, self._past, self._past_now = keyspace, past, past_now
+        self._keyspace = keyspace
+        self._past = past
+        self._past_now = past_now
         self.differences: list[Deviation] = []
         self.revision = 0
         """The dict's revision when the comparison began."""
@@ -97,7 +105,8 @@ class Reverting:
     def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
         """Find the keys that differ."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
-        prefix, after = self._keyspace.prefix, None
+        prefix = self._keyspace.prefix
+        after = None
         self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
         unseen = {
             key: item
@@ -113,10 +122,12 @@ class Reverting:
             after = pack_text(str(canonical_key(rows[-1].key)))
         if not prefix:
             yield from self._compare_rows(waiter, (yield from _rows_of_other_keys(waiter, seconds)), unseen, seconds)
-        now, found = self._past_now(), self.differences
+        now = self._past_now()
+        found = self.differences
         found += (Deviation(item.key, item, None) for item in unseen.values() if self._can_come_back(item, now))
         found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
-        added, deleted = sum(each.now is None for each in found), sum(each.then is None for each in found)
+        added = sum(each.now is None for each in found)
+        deleted = sum(each.then is None for each in found)
         return Reverted(added, len(found) - added - deleted, deleted)
 
     def _compare_rows(
@@ -135,7 +146,8 @@ class Reverting:
                 self.differences.append(Deviation(row.key, None, row.revision))
             if keys and (size >= READ_BYTES or row is rows[-1]):
                 yield from self._compare_values(waiter, keys, unseen, seconds)
-                keys, size = [], 0
+                keys = []
+                size = 0
 
     def _compare_values(
         self, waiter: Waiter, keys: list[bytes], unseen: dict[Hashable, Item], seconds: float
@@ -171,7 +183,8 @@ class Reverting:
         before = yield from quotas.listed(waiter, seconds, "")
         if shortage := (yield from self._shortage(waiter, before, seconds)):
             raise DictFull(f"nothing was reverted, because {shortage}")
-        done, total = 0, len(self.differences)
+        done = 0
+        total = len(self.differences)
         try:
             for part, size in self._parts():
                 give_up_if_cancelled()
@@ -208,7 +221,8 @@ class Reverting:
 
     def _shortage(self, waiter: Waiter, present: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
         """Describe an evicting quota that the result would exceed, if there is one (rule 5)."""
-        weights, at_once = weights_at(waiter.copy.feature_level.current), READ_BYTES // UNKNOWN_BYTES
+        weights = weights_at(waiter.copy.feature_level.current)
+        at_once = READ_BYTES // UNKNOWN_BYTES
         for quota, group in self._by_evicting_quota(waiter, present):
             needed = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
             replaced = (each.key for each in group if each.now is not None)
@@ -245,9 +259,12 @@ class Reverting:
             weight = weight_of(each.key)  # so that a token may send each part
             if part and (keys + weight > KEYS_AT_ONCE or size + length > most or bool(each.then) != bool(part[0].then)):
                 yield part, size
-                part, size, keys = [], 0, 0
+                part = []
+                size = 0
+                keys = 0
             part.append(each)
-            size, keys = size + length, keys + weight
+            size = size + length
+            keys = keys + weight
         if part:
             yield part, size
 
@@ -266,10 +283,12 @@ class Reverting:
             # Others have written these keys meanwhile, and may have given them a lease.
             rows = (yield from asking(waiter, Find(changed), seconds)).rows
             leased = {canonical_key(row.key) for row in rows if row.lease is not None}
-            part, checks = [each for each in part if canonical_key(each.key) not in leased], []
+            part = [each for each in part if canonical_key(each.key) not in leased]
+            checks = []
 
     def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
-        item, coordination = difference.then, self._past.coordination
+        item = difference.then
+        coordination = self._past.coordination
         if item is None:
             yield cmd.Delete(difference.key)
             return

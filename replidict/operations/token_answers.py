@@ -90,7 +90,8 @@ def _holders(access: Access, copy: DictCopy, query: q.Holders) -> Answer:
 
 
 def _job_counts(access: Access, copy: DictCopy, query: q.CountJobs) -> Answer:
-    counts, under = answer_to(copy, query).job_counts, q.unpack_text(query.prefix)
+    counts = answer_to(copy, query).job_counts
+    under = q.unpack_text(query.prefix)
     return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
 
 
@@ -116,7 +117,8 @@ def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -
     """Answer a query for each readable prefix under its own, and combine the answers."""
     if access.may_read(under := q.unpack_text(query.prefix or b"")):
         return answer_to(copy, query)
-    prefixes, machine = access.visible(under), copy.machine
+    prefixes = access.visible(under)
+    machine = copy.machine
     for _ in range(TRIES):
         revision = machine.settled
         answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
@@ -126,7 +128,8 @@ def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -
             rows = [row for answer in answers for row in answer.rows]
             return _combined(query, revision, rows, sum(answer.count for answer in answers))
     # The dict keeps changing, and the answers must be from one moment.
-    revision, items = machine.settled, machine.copy()
+    revision = machine.settled
+    items = machine.copy()
     after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None
     wanted = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
     values = not isinstance(query, q.Pairs) or query.values

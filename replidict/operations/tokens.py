@@ -84,7 +84,8 @@ def update(
 def listed(waiter: Waiter, seconds: float) -> Steps[tuple[TokenInfo, ...]]:
     """Return all valid tokens, sorted by name."""
     records = (yield from asking(waiter, Tokens(), seconds, linearizable=True)).tokens
-    now, infos = waiter.copy.cluster_clock.now(), []
+    now = waiter.copy.cluster_clock.now()
+    infos = []
     for token in sorted(records, key=lambda each: each.access.name):
         ttl = None if token.deadline is None else max(token.deadline - now, 0) / 1000
         infos.append(TokenInfo(token.access.name, token.access.read, token.access.write, ttl))

@@ -51,7 +51,10 @@ class ValueCodec:
         reads: RecentReads | None = None,
     ) -> None:
         """Without a type, `exact` and `keep_unknown` are only passed on to the views of this view."""
-        self.codec, self._options, self._exact, self._keep_unknown = codec, options, exact, keep_unknown
+        self.codec = codec
+        self._options = options
+        self._exact = exact
+        self._keep_unknown = keep_unknown
         self._reads = reads or RecentReads()
         self.keeps_unknown = False
         """Whether a write must store the result of `over`, and only if the key is still unchanged."""
@@ -100,7 +103,8 @@ class ValueCodec:
         its own codec, no value that a token has stored can hold that process up (see `decode_untrusted`)."""
         served = ValueCodec(self.codec, self._options)
         if served.is_faithful:
-            served.decode, served.decode_quickly = partial(value_of, decode_untrusted), decode_untrusted
+            served.decode = partial(value_of, decode_untrusted)
+            served.decode_quickly = decode_untrusted
         return served
 
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
@@ -143,11 +147,14 @@ class TypedCodec(ValueCodec):
         reads: RecentReads,
     ) -> None:
         super().__init__(codec, keyspace.options, exact, keep_unknown, reads)
-        self._converter, self._keyspace, self._entries = converter, keyspace, entries
+        self._converter = converter
+        self._keyspace = keyspace
+        self._entries = entries
         # Different plain data can be equal values, and a sum may not fit the type. Only this process can tell.
         self.is_faithful = False
         self.converter = converter
-        self.keeps_unknown, self.warns_of_unknown = keep_unknown is True, keep_unknown is None
+        self.keeps_unknown = keep_unknown is True
+        self.warns_of_unknown = keep_unknown is None
         # These refer to no method, because a reference cycle would keep the state machine in memory after `close`.
         self.decode = partial(_decode, codec, converter, keyspace, reads if keep_unknown else None)
         self._load: Callable[[bytes], Any] = lambda data: converter.load(codec.decode(data))
@@ -183,7 +190,8 @@ class TypedCodec(ValueCodec):
     @override
     def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
         whole = self._keyspace.whole
-        codec, encoded = self.for_view(whole), []
+        codec = self.for_view(whole)
+        encoded = []
         for key, value in pairs:
             encoded.append((whole.encode(key), data := codec.encode(value, key)))
             if self.warns_of_unknown:
@@ -276,7 +284,8 @@ class TypedCodec(ValueCodec):
 
     @override
     def equal(self, key: object, present: bytes, expected: bytes) -> bool:
-        left, right = self.decode(key, present), self.decode(key, expected)
+        left = self.decode(key, present)
+        right = self.decode(key, expected)
         adopt_defaults(left, self.codec.decode(present), right, self.codec.decode(expected))
         return bool(left == right) or not differences(left, right)
 

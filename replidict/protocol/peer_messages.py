@@ -114,7 +114,8 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     def __post_init__(self) -> None:
         """Refuse entries that can't come from a leader's log. Indexes must be consecutive, and terms must neither
         decrease nor exceed the leader's term."""
-        index, term = self.prev_index, self.prev_term
+        index = self.prev_index
+        term = self.prev_term
         for entry in self.entries:
             index += 1
             if entry.index != index or not term <= entry.term <= self.term:

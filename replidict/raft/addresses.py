@@ -58,7 +58,8 @@ class Addresses:
             self._record(peer, node_id, address)
 
     def _record(self, peer: Peer, node_id: str, address: str) -> None:
-        state, before = self._state, self._state.address_of(peer.address)
+        state = self._state
+        before = self._state.address_of(peer.address)
         if state.shown().get(peer.address) != address:
             state.store.set_address(node_id, address)
         if before != address:
@@ -90,7 +91,8 @@ class Addresses:
 
     def on_disconnected(self, peer: Peer) -> None:
         """Record what a peer is known to have on disk."""
-        state, node_id = self._state, peer.process.node_id
+        state = self._state
+        node_id = peer.process.node_id
         if state.members.autopilot is None or not peer.connected:
             return
         self.tick()

@@ -52,9 +52,11 @@ non-member is sent."""
 CHANGES_MAX = 20
 """How many automatic changes the configuration lists."""
 
-CALL_AGAIN, CALL_VALID = 1.0, 5.0
-"""How long after the start of a call to a newcomer's address a failed call is repeated, and for how long a successful
-one counts, in seconds."""
+CALL_AGAIN = 1.0
+"""A failed call to a newcomer's address is repeated this many seconds after its start."""
+
+CALL_VALID = 5.0
+"""A successful call counts for this many seconds after its start."""
 
 # -- decisions --------------------------------------------------------------------------------------------------------
 
@@ -208,10 +210,16 @@ class Autopilot:
     ) -> None:
         """`level` returns the cluster's feature level. `announce` sends `MembersAre` to all peers. `voter_count` is
         None unless this node was started with `discover`. `node_id_at` is None for a node without a network."""
-        self._state, self._reconfiguration, self._level = state, reconfiguration, level
-        self.voter_count, self.voter = voter_count or 0, voter or not voter_count
-        self._node_id_at, self._wall_clock = node_id_at, wall_clock
-        self._transfer, self._announce, self.zone = transfer, announce, zone
+        self._state = state
+        self._reconfiguration = reconfiguration
+        self._level = level
+        self.voter_count = voter_count or 0
+        self.voter = voter or not voter_count
+        self._node_id_at = node_id_at
+        self._wall_clock = wall_clock
+        self._transfer = transfer
+        self._announce = announce
+        self.zone = zone
         self.closing = False
         """Whether this node has told the members that it is closing."""
         self._leader_knows = False
@@ -253,7 +261,8 @@ class Autopilot:
 
     def _note_commit_index(self, now: float) -> None:
         """Update `_due`: what was committed `RECONNECT` seconds ago. Only the leader knows who has which entries."""
-        state, commits = self._state, self._commits
+        state = self._state
+        commits = self._commits
         if not state.is_leader:
             commits.clear()
             self._due = 0
@@ -264,7 +273,8 @@ class Autopilot:
 
     def _observe(self, now: float) -> bool:
         """Update the silence and health of all peers. Returns False if this node is cut off from the majority."""
-        state, elapsed = self._state, now - self._observed_at
+        state = self._state
+        elapsed = now - self._observed_at
         if not self._sees_majority():
             return False
         replace_after = max(state.options.replace_after, RECONNECT)
@@ -272,7 +282,8 @@ class Autopilot:
             is_alive = self._is_alive(peer)
             is_well = is_alive and peer.match_index >= self._due
             if is_gap(elapsed, state.options):
-                peer.silence, peer.health = 0.0, Health(is_well)
+                peer.silence = 0.0
+                peer.health = Health(is_well)
             else:
                 peer.silence = next_silence(peer.silence, is_alive, elapsed)
                 peer.health = next_health(peer.health, is_well, elapsed, replace_after)
@@ -293,7 +304,8 @@ class Autopilot:
         return any(other.report is not None and peer.address in other.report.links for other in state.peers.values())
 
     def _observations(self) -> Observations:
-        state, up_to_date = self._state, self._reconfiguration.up_to_date()
+        state = self._state
+        up_to_date = self._reconfiguration.up_to_date()
         own = Place(self.zone, 1 if state.fitness is None else state.fitness.priority)
         seen = {state.address: Observation(0.0, True, self.voter_count, place=own, closing=self.closing)}
         reached = {peer.address for peer in state.peers.values() if peer.connected} & state.members.voters
@@ -345,7 +357,8 @@ class Autopilot:
 
     def _is_needed(self, autopilot: AutopilotState) -> bool:
         """Whether this node, which is closing, still has to hand over leadership or its vote."""
-        state, members = self._state, self._state.members
+        state = self._state
+        members = self._state.members
         if state.address not in members.voters | state.committed_members.voters:
             return False
         if members.index > state.commit_index or (state.is_leader and self._heirs()):
@@ -361,7 +374,9 @@ class Autopilot:
 
     def _heirs(self) -> frozenset[str]:
         """Leader: return the voters to which this node could hand over before it stops."""
-        members, peers, staying = self._state.members, self._state.peers, self._staying()
+        members = self._state.members
+        peers = self._state.peers
+        staying = self._staying()
         voters = (peers[address] for address in staying & members.voters)
         return frozenset(peer.address for peer in voters if peer.connected and peer.health.is_well)
 
@@ -375,8 +390,11 @@ class Autopilot:
     def on_newcomer(self, address: str, node_id: str) -> str:
         """Leader: work towards removing the member at whose address a new node wants to join (rule 5). Returns why the
         new node must ask again."""
-        state, now = self._state, self._state.clock()
-        peer, name, address = state.peers.get(address), address, state.address_of(address)
+        state = self._state
+        now = self._state.clock()
+        peer = state.peers.get(address)
+        name = address
+        address = state.address_of(address)
         if peer is None or self._node_id_at is None or not is_gone(peer.connected, peer.silence):
             return (
                 f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it "
@@ -391,7 +409,8 @@ class Autopilot:
                 )
                 callback.obstacle = f"{waiting} reaches a different node than this one at that address"
             except ReplidictError as error:
-                decision, callback.obstacle = None, f"{waiting} replaces it once it can reach this node there: {error}"
+                decision = None
+                callback.obstacle = f"{waiting} replaces it once it can reach this node there: {error}"
             if decision is not None:
                 self._carry_out(decision)
                 return f"{waiting} removes that member first, for which a majority of the other voters must answer"
@@ -404,14 +423,16 @@ class Autopilot:
 
     def on_committed(self, members: MemberSet) -> None:
         """Log the automatic changes that are new in a committed configuration, and prepare for the next one."""
-        address, before = self._state.own_address, self.logged
+        address = self._state.own_address
+        before = self.logged
         if members.index <= before.index:
             return
         self.logged = members
         self.check_soon()  # a vote moves in two changes, and the second should follow at once
         if members.autopilot is None and before.autopilot is not None:
             for peer in self._state.peers.values():
-                peer.silence, peer.health = 0.0, Health()  # they may not be counted any more
+                peer.silence = 0.0
+                peer.health = Health()  # they may not be counted any more
             logger.warning("%s: no member uses discover any more, so all standbys become voters", address)
         has_successor = before.autopilot is not None and len(before.voters) > before.autopilot.voter_count
         losses = ("forgotten", "replaced") if has_successor else ("demoted", "forgotten", "replaced")

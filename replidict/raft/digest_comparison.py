@@ -52,7 +52,9 @@ class DigestComparison:
     def __init__(self, state: RaftState, digest: Callable[[], bytes], is_slow: Callable[[], bool]) -> None:
         """`digest` returns the digest of the state at `state.last_applied`. `is_slow` returns whether computing it now
         would delay writes."""
-        self._state, self._digest, self._is_slow = state, digest, is_slow
+        self._state = state
+        self._digest = digest
+        self._is_slow = is_slow
         self.wanted: int | None = None
         """The index of the leader's pending request for a digest, or None."""
         self.differing: frozenset[str] = frozenset()
@@ -120,7 +122,8 @@ class DigestComparison:
     def question(self, peer: Peer) -> DigestAt | None:
         """Leader: return the latest digest if it is time to ask this peer for its own at the same index, otherwise
         None."""
-        latest, now = self.latest, self._state.clock()
+        latest = self.latest
+        now = self._state.clock()
         asked, at = self._asked.get(peer, (0, 0.0))
         if latest is None or (asked == latest.index and now - at < INTERVAL):
             return None
@@ -156,7 +159,8 @@ class DigestComparison:
             self._judge(index, comparison)
 
     def _judge(self, index: int, comparison: _Comparison) -> None:
-        state, digests = self._state, comparison.digests
+        state = self._state
+        digests = comparison.digests
         mine = digests[state.address]
         for digest in set(digests.values()):
             if state.members.is_majority(who for who, theirs in digests.items() if theirs == digest):
@@ -181,7 +185,8 @@ class DigestComparison:
         """Follower: handle the digests in an `AppendEntries`. If `asked` is given, it is the leader's digest, and this
         node must answer with its own digest at the same index. If `agreed` is given, it is the digest that a majority
         has. Raises `StorageError` if this node had a different digest at the index of `agreed`."""
-        applied, me = self._state.last_applied, self._state.address
+        applied = self._state.last_applied
+        me = self._state.address
         if agreed is not None and (comparison := self._comparisons.get(agreed.index)) is not None:
             mine = comparison.digests.get(me, agreed.digest)
             if mine != agreed.digest:
@@ -201,8 +206,10 @@ class DigestComparison:
 
     def make_wanted_digest(self) -> None:
         """Follower: compute the digest that the leader has asked for. The last applied index must be `wanted`."""
-        index, digest = self._state.last_applied, self._digest()
-        self.wanted, self.answer = None, DigestAt(index, digest)
+        index = self._state.last_applied
+        digest = self._digest()
+        self.wanted = None
+        self.answer = DigestAt(index, digest)
         self._record(index, self._state.address, digest)
 
     # -- stopping -----------------------------------------------------------------------------------------------------

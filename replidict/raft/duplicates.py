@@ -45,11 +45,15 @@ class Duplicates:
     """Decides which process of a member may be connected."""
 
     def __init__(self, state: RaftState, outbox: Outbox, links: Links, network: TransportInterface) -> None:
-        self._state, self._outbox, self._links, self._network = state, outbox, links, network
+        self._state = state
+        self._outbox = outbox
+        self._links = links
+        self._network = network
 
     def refusal(self, peer: Peer, process: Process) -> tuple[str, str] | None:
         """Return why a process that claims to be `peer` is refused, as (code, text), or None if it is accepted."""
-        state, links = self._state, self._links_to(peer, process.node_id)
+        state = self._state
+        links = self._links_to(peer, process.node_id)
         if state.address not in links and all(link.process == process for link in links.values()):
             return None
         if process not in peer.refused:
@@ -83,7 +87,8 @@ class Duplicates:
                 peer.challenged = self._outbox.ask(peer, MembersRequest, partial(self._on_answer, peer, rivals))
 
     def _on_answer(self, peer: Peer, rivals: list[str], answer: MembersReply | None) -> None:
-        peer.challenged, self._links.changed = False, True
+        peer.challenged = False
+        self._links.changed = True
         if answer is not None:
             peer.outlived = rivals
 

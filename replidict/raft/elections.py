@@ -54,8 +54,11 @@ class Elections:
         level: Callable[[], int] = lambda: 1,
     ) -> None:
         """`on_role_change` is called after each change of this node's role. `level` returns the feature level."""
-        self._state, self._outbox, self._log = state, outbox, log
-        self._on_role_change, self._level = on_role_change, level
+        self._state = state
+        self._outbox = outbox
+        self._log = log
+        self._on_role_change = on_role_change
+        self._level = level
         self._votes: set[str] = set()
         self._asked = (False, 0)  # the election that `_votes` belong to: (is a pre-vote, proposed term)
         self._heard_leader_at = state.clock() if self._has_others() else -inf
@@ -87,9 +90,11 @@ class Elections:
         state = self._state
         before = (state.role, state.term, state.leader)
         if term != state.term or voted_for is not None:
-            state.term, state.voted_for = term, voted_for
+            state.term = term
+            state.voted_for = voted_for
             state.store.set_vote(term, voted_for)
-        state.role, state.leader = role, leader
+        state.role = role
+        state.leader = leader
         if (role, term, leader) != before:
             logger.debug("%s: %s of term %d, leader %s", state.own_address, role.value, term, leader)
         if role is not before[0]:
@@ -193,7 +198,8 @@ class Elections:
 
     def _request_votes(self, *, pre: bool, transfer: bool = False) -> None:
         state = self._state
-        self._votes, self._asked = {state.address}, (pre, state.term + pre)
+        self._votes = {state.address}
+        self._asked = (pre, state.term + pre)
         log = state.log
         request = RequestVote(state.term, log.last_index, log.last_term, pre, transfer)
         for address in sorted(state.members.voters - {state.address}):
@@ -307,14 +313,17 @@ class KeepAlive:
     """The signs of life of a busy node."""
 
     def __init__(self, state: RaftState, outbox: Outbox, elections: Elections) -> None:
-        self._state, self._outbox, self._elections = state, outbox, elections
+        self._state = state
+        self._outbox = outbox
+        self._elections = elections
         self._due = -inf
         self.busy_since = inf
         """When the current step first reported long work. The node resets this at the start of each step."""
 
     def __call__(self) -> None:
         """Send a sign of life, unless one was sent within the last half heartbeat."""
-        state, now = self._state, self._state.clock()
+        state = self._state
+        now = self._state.clock()
         self.busy_since = min(self.busy_since, now)
         if now - self.busy_since >= state.options.election_timeout / 2:
             self._elections.on_busy()
@@ -353,7 +362,9 @@ class LeaderDeath:
     """Informs `Elections` when the leader's process has ended."""
 
     def __init__(self, state: RaftState, elections: Elections, network: TransportInterface) -> None:
-        self._state, self._elections, self._network = state, elections, network
+        self._state = state
+        self._elections = elections
+        self._network = network
         self._closed: tuple[str, int] | None = None  # (address, term) of the leader that closed its connection
 
     def on_closed(self, peer: Peer, may_hold_lease: bool) -> None:
@@ -402,7 +413,8 @@ class Superseded:
     """Handles notices that this node's cluster was recovered elsewhere."""
 
     def __init__(self, state: RaftState, elections: Elections) -> None:
-        self._state, self._elections = state, elections
+        self._state = state
+        self._elections = elections
         self._notified_at = self._since = -inf
 
     def on_notice(self, notice: SupersedeRequest) -> None:
@@ -412,7 +424,9 @@ class Superseded:
         `RemovedError`, or `StorageError` if the note can't be written.
         """
         state = self._state
-        now, led_at, timeout = state.clock(), self._elections.led_at, state.options.election_timeout
+        now = state.clock()
+        led_at = self._elections.led_at
+        timeout = state.options.election_timeout
         self._check_founder(notice)
         if now - self._notified_at >= NOTICE_VALID or (led_at is not None and led_at >= self._since):
             self._since = now

@@ -88,9 +88,14 @@ class Engine:
     ) -> None:
         """`machine` must already contain the state from `store`. The last five arguments are those of `Autopilot`."""
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
-        self.machine, self.listener = machine, listener
-        self.store, self.log, self.peers = state.store, state.log, state.peers
-        self.address, self.clock, self.rng = state.own_address, state.clock, state.rng
+        self.machine = machine
+        self.listener = listener
+        self.store = state.store
+        self.log = state.log
+        self.peers = state.peers
+        self.address = state.own_address
+        self.clock = state.clock
+        self.rng = state.rng
         self.needs_full_step = True
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
@@ -194,8 +199,10 @@ class Engine:
 
     def replicate(self) -> None:
         """Take a short step: send, store, commit and apply entries. Raises `StorageError` when the node must stop."""
-        state, replication = self.state, self.replication
-        advanced, self.needs_replication = self.needs_replication, False
+        state = self.state
+        replication = self.replication
+        advanced = self.needs_replication
+        self.needs_replication = False
         leads = state.role is LEADER
         if leads:
             if state.peers:
@@ -234,8 +241,11 @@ class Engine:
         """Apply committed entries that are on this node's disk (figure 2, rules for all servers), up to the limits
         `APPLY_AT_ONCE` and `APPLY_BYTES`, or until they have changed many rows. If the leader has asked for a digest at
         a certain index, stop at that index and compute the digest."""
-        state, machine, digest_comparison = self.state, self.machine, self.digest_comparison
-        index, wanted = state.last_applied, digest_comparison.wanted
+        state = self.state
+        machine = self.machine
+        digest_comparison = self.digest_comparison
+        index = state.last_applied
+        wanted = digest_comparison.wanted
         last = min(state.commit_index, state.log.durable_index, index + APPLY_AT_ONCE)
         if wanted is not None and index < wanted < last:
             last = wanted
@@ -266,7 +276,8 @@ class Engine:
 
     def _restart_from_snapshot(self, loaded: LoadedState) -> None:
         """Load the state from a snapshot that was just installed (figure 13, rule 8)."""
-        state, store = self.state, self.store
+        state = self.state
+        store = self.store
         self.machine.load(loaded)
         index = store.applied.index
         state.last_applied = index
@@ -286,7 +297,8 @@ class Engine:
 
     def on_message(self, address: str, message: msg.Message) -> None:
         """Handle a message from the peer at this address."""
-        peer, state = self.peers.get(address), self.state
+        peer = self.peers.get(address)
+        state = self.state
         if peer is None:
             return
         if type(message) is not msg.AppendReply:
@@ -311,7 +323,8 @@ class Engine:
     def on_partial_message(self, address: str) -> None:
         """Called when some bytes of a message have arrived from a peer, and the rest is still on its way. This counts
         as hearing from the peer, because its heartbeats or answers are queued behind the message."""
-        peer, state = self.peers.get(address), self.state
+        peer = self.peers.get(address)
+        state = self.state
         if peer is None:
             return
         if state.role is LEADER:
@@ -357,7 +370,8 @@ class Engine:
         """Record which process is at the other end of the connection that is reported next, and where it listens."""
         if (peer := self.peers.get(name)) is not None:
             peer.closing = peer.closing and process == peer.process
-            peer.process, peer.node_id = process, process.node_id
+            peer.process = process
+            peer.node_id = process.node_id
             self.addresses.on_connecting(peer, address)
 
     def _on_links_are(self, peer: Peer, message: msg.LinksAre) -> None:
@@ -408,7 +422,8 @@ class Engine:
 
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
-        state, members = self.state, self.state.committed_members.stored()
+        state = self.state
+        members = self.state.committed_members.stored()
         return msg.MembersAre(
             term=state.term,
             index=members.index,
@@ -432,9 +447,11 @@ class Engine:
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         peer.election_timeout = message.election_timeout
-        peer.voter_count, peer.voter = message.voter_count, message.voter
+        peer.voter_count = message.voter_count
+        peer.voter = message.voter
         self.links.changed = self.links.changed or peer.closing != message.closing
-        peer.zone, peer.closing = message.zone, message.closing
+        peer.zone = message.zone
+        peer.closing = message.closing
         if message.closing:
             self.autopilot.check_soon()
         self.on_members_reported(message)

@@ -22,7 +22,8 @@ class FailureTolerance:
     """What one node knows about the failures that its cluster would survive."""
 
     def __init__(self, state: RaftState, links: Links) -> None:
-        self._state, self._links = state, links
+        self._state = state
+        self._links = links
         # A voter keeps up if it has the entries up to `_required`. That was the commit index between one and two
         # election timeouts ago, or when this node became the leader.
         self._required = self._required_next = self._term = 0
@@ -31,14 +32,18 @@ class FailureTolerance:
 
     def tick(self) -> None:
         """Leader: count again, a few times per heartbeat at most."""
-        state, now = self._state, self._state.clock()
+        state = self._state
+        now = self._state.clock()
         if not state.is_leader:
             return
         if self._term != state.term:
-            self._term, self._required_next = state.term, max(state.commit_index, 1)
+            self._term = state.term
+            self._required_next = max(state.commit_index, 1)
             self._noted_at = self._counted_at = -inf
         if now - self._noted_at >= state.options.election_timeout:
-            self._required, self._required_next, self._noted_at = self._required_next, state.commit_index, now
+            self._required = self._required_next
+            self._required_next = state.commit_index
+            self._noted_at = now
         if now - self._counted_at >= state.options.heartbeat / 2:
             self._counted_at = now
             self._has_room = state.store.has_room()
@@ -51,7 +56,8 @@ class FailureTolerance:
             healthy = {peer.address for peer in list(state.peers.values()) if self._is_healthy(peer)}
             own = {state.address} if self._has_room else set()
             return tolerated(state.members.voters, healthy | own, self._links.down())
-        leader, counted = state.leading_peer, state.failure_tolerance
+        leader = state.leading_peer
+        counted = state.failure_tolerance
         if leader is None or (report := leader.report) is None:
             return 0
         # The leader reports a lost connection before its next count.
@@ -68,7 +74,8 @@ class FailureTolerance:
 def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:
     """Return how many of the healthy voters can be lost, whichever they are (rule 3). `down` has the members to which
     each member has no connection."""
-    up, majority = voters & healthy, len(voters) // 2 + 1
+    up = voters & healthy
+    majority = len(voters) // 2 + 1
     reaches = sorted((len(up.difference(down.get(voter, ()))) for voter in up), reverse=True)
     # If the best connected voters are lost first, the next one has to be elected without them.
     return max((lost for lost, reach in enumerate(reaches) if reach - lost >= majority), default=0)

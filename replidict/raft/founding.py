@@ -85,9 +85,14 @@ class Newcomer:
         place: Place = Place(),  # noqa: B008 -- frozen
     ) -> None:
         """`save` stores the promises, and `enter` makes the node a member. Both return once that is on disk."""
-        self._address, self._node_id = identity.address, identity.node_id
-        self._promises, self._voter, self._voter_count = promises, voter, voter_count
-        self._save, self._enter, self._new_cluster_id = save, enter, new_cluster_id
+        self._address = identity.address
+        self._node_id = identity.node_id
+        self._promises = promises
+        self._voter = voter
+        self._voter_count = voter_count
+        self._save = save
+        self._enter = enter
+        self._new_cluster_id = new_cluster_id
         self._place = place
         self._listed: list[str] = []
         self._lookup_error = "it has not returned yet"
@@ -135,7 +140,8 @@ class Newcomer:
         """Make one attempt to become a member. `listed` is what `discover=` stands for at the moment, and
         `lookup_error` says why that may be incomplete. `objection` returns what else a founding has to wait for, or
         None. A round must end before the next one begins."""
-        self._listed, self._lookup_error = listed, lookup_error
+        self._listed = listed
+        self._lookup_error = lookup_error
         answers = yield from self._survey()
         reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
@@ -169,7 +175,8 @@ class Newcomer:
         self._rounds += 1
         for address, answer in answers.items():
             if isinstance(answer, NodeReport):
-                self._clusters[address], self._found_in[address] = answer.cluster_id, self._rounds
+                self._clusters[address] = answer.cluster_id
+                self._found_in[address] = self._rounds
         self._found_in = {
             address: found_in
             for address, found_in in self._found_in.items()
@@ -213,7 +220,8 @@ class Newcomer:
             return
         places = {node_id: Place(each.zone, each.leader_priority) for node_id, each in nodes.items() if each.voter}
         count = wanted_voters(nodes.values())
-        chosen, best = choose_voters([self._node_id], count, places), choose_voters([], count, places)
+        chosen = choose_voters([self._node_id], count, places)
+        best = choose_voters([], count, places)
         if self._deferred < DEFERRED_ROUNDS and weakness(chosen.values()) > weakness(best.values()):
             self._deferred += 1
             self.waiting_for = "a node with a better zone or leader_priority to found the cluster"
@@ -270,7 +278,8 @@ def obstacle_to_founding(answers: Answers) -> str | None:
         there = answers[report.address]
         if isinstance(there, NodeReport) and there.node_id != report.node_id:
             return f"an operator, because two nodes go by the address {report.address}: give each its own address="
-    voters, wanted = {report.node_id: report.address for report in reports if report.voter}, wanted_voters(reports)
+    voters = {report.node_id: report.address for report in reports if report.voter}
+    wanted = wanted_voters(reports)
     if len(voters) < wanted:
         found = _listing(sorted(voters.values())) or "none"
         return f"more nodes: voter_count={wanted} needs {wanted} that may vote, and discover= has found {found}"

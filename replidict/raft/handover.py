@@ -141,8 +141,12 @@ class Handover:
         gil_wait: Callable[[], float],
     ) -> None:
         """`gil_wait` returns how long this node waits for the program's computing threads, in seconds."""
-        self._state, self._transfer, self._digest_comparison = state, transfer, digest_comparison
-        self._slow_links, self.priority, self._gil_wait = slow_links, priority, gil_wait
+        self._state = state
+        self._transfer = transfer
+        self._digest_comparison = digest_comparison
+        self._slow_links = slow_links
+        self.priority = priority
+        self._gil_wait = gil_wait
         self._commit_times = deque([0.0] * COMMITS, COMMITS)
         self._last_commit_at = -inf
         self._disk_share = 0.0  # the share of time spent in commits, as a moving average over `STEADY` seconds
@@ -204,12 +208,14 @@ class Handover:
         if self._begun_for not in _PRIORITIES:
             known = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
             before = min(max([self._handovers, *known]), MOST_DOUBLINGS)
-            self._handovers, self._rest_until = before + 1, now + REST * 2**before
+            self._handovers = before + 1
+            self._rest_until = now + REST * 2**before
 
     def _on_lost(self, now: float) -> None:
         before = self._losses if now < self._preferred_from + FORGET_AFTER else 0
         seconds = REST * 2 ** min(before - 1, MOST_DOUBLINGS) if before else 0.0
-        self._losses, self._preferred_from = before + 1, now + seconds
+        self._losses = before + 1
+        self._preferred_from = now + seconds
         if seconds and self.priority > 1:
             logger.warning(
                 "%s: has lost leadership again, so its leader_priority=%d counts as 1 for %.0f s",
@@ -267,7 +273,9 @@ class Handover:
     def _begin(self, address: str, reason: Reason, why: str, now: float) -> None:
         state = self._state
         if self._transfer.begin(address):
-            self._pending, self._begun_for, self._retry_at = None, reason, now + RETRY_AFTER
+            self._pending = None
+            self._begun_for = reason
+            self._retry_at = now + RETRY_AFTER
             level = logging.INFO if reason in _PRIORITIES else logging.WARNING
             logger.log(
                 level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
@@ -275,7 +283,8 @@ class Handover:
 
     def _why_slow(self, other: Fitness, steady_at: float) -> str | None:
         """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
-        gil_wait, disk_wait = self._gil_wait(), self.disk_wait
+        gil_wait = self._gil_wait()
+        disk_wait = self.disk_wait
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if disk_wait <= GIL_WAITS * gil_wait:
             return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"

@@ -52,7 +52,8 @@ PIECE_BYTES = 256 * 1024
 WINDOW_PIECES = 4
 RETRY_PAUSE = 5.0
 """The retry delay after an I/O error, in seconds. It applies both to creating a snapshot and to requesting one."""
-OUTGOING, INCOMING = "outgoing.snapshot", "incoming.snapshot"
+OUTGOING = "outgoing.snapshot"
+INCOMING = "incoming.snapshot"
 SNAPSHOT = "who gets a snapshot"
 GIVE_UP_AFTER = 20
 """How long a disconnected peer can delay the compaction of the log, in election timeouts. If creating and sending the
@@ -85,8 +86,12 @@ class InstallSnapshot:
         """`restart` loads the state of a snapshot that was just installed into `machine`. Snapshots are created and
         checked by `background`."""
         self._machine = machine
-        self._state, self._outbox, self._elections = state, outbox, elections
-        self._restart, self._background, self._directory = restart, background, state.directory
+        self._state = state
+        self._outbox = outbox
+        self._elections = elections
+        self._restart = restart
+        self._background = background
+        self._directory = state.directory
         self._making: Call[Snapshot] | None = None
         self._began = 0.0  # when the leader began to create the current snapshot
         self._current: Snapshot | None = None
@@ -134,7 +139,8 @@ class InstallSnapshot:
         follower needs it any more."""
         state = self._state
         if self._making is not None and self._making.done():
-            made, self._making = self._making, None
+            made = self._making
+            self._making = None
             self._take(made)
         if self._current is not None:
             store = state.store
@@ -151,13 +157,15 @@ class InstallSnapshot:
             self._incoming = None
             self._install(incoming)
         if self._postponed is not None and state.clock() >= self._retry_at:
-            (peer, message), self._postponed = self._postponed, None
+            peer, message = self._postponed
+            self._postponed = None
             self._answer(peer, message)
 
     def _take(self, made: Call[Snapshot]) -> None:
         try:
             self._current = made.result()
-            self._checked, self._suspect = self._suspect, False
+            self._checked = self._suspect
+            self._suspect = False
             self._state.store.wanted_after[SNAPSHOT] = self._current.index
             self._file = self._current.path.open("rb")
         except StorageError:
@@ -184,7 +192,8 @@ class InstallSnapshot:
     def _wanted(self) -> bool:
         """Whether a follower still needs the snapshot, or the entries after it (rule 2)."""
         state = self._state
-        now, least = state.clock(), GIVE_UP_AFTER * state.options.election_timeout
+        now = state.clock()
+        least = GIVE_UP_AFTER * state.options.election_timeout
         return state.is_leader and any(
             (peer.snapshot_sending is not None or peer.next_index <= state.commit_index)
             and (peer.connected or now - peer.heard_at <= max(least, peer.heard_at - self._began))
@@ -213,7 +222,9 @@ class InstallSnapshot:
             self._send_pieces(peer)
 
     def _send_pieces(self, peer: Peer) -> None:
-        current, file, state = self._current, self._file, self._state
+        current = self._current
+        file = self._file
+        state = self._state
         if current is None or file is None or peer.snapshot_sending != _name(current):
             peer.snapshot_sending = None
             return
@@ -331,7 +342,8 @@ class InstallSnapshot:
         state = self._state
         self.forget_incoming()
         remove(self._directory / INCOMING)
-        self._postponed, self._retry_at = (peer, message), state.clock() + RETRY_PAUSE
+        self._postponed = (peer, message)
+        self._retry_at = state.clock() + RETRY_PAUSE
         state.warn(
             "incoming snapshots",
             f"this node needs a snapshot from {peer.address}, and can't write or read it: {error}. It asks again every "
@@ -351,7 +363,9 @@ class InstallSnapshot:
         return True
 
     def _install(self, incoming: _Incoming) -> None:
-        state, message, peer = self._state, incoming.message, incoming.peer
+        state = self._state
+        message = incoming.message
+        peer = incoming.peer
         assert incoming.checking is not None
         error = incoming.checking.exception()
         if error is not None and not (isinstance(error, StorageError) and is_damage(error.__cause__ or error)):

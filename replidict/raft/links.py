@@ -25,7 +25,8 @@ class Links:
     """What one node knows about the connections between the members."""
 
     def __init__(self, state: RaftState, outbox: Outbox) -> None:
-        self._state, self._outbox = state, outbox
+        self._state = state
+        self._outbox = outbox
         self.changed = False
         """Set when the report may differ from the one that a peer was sent."""
         self.level_holds: dict[int, str] = {}
@@ -35,12 +36,14 @@ class Links:
     def hold_levels(self, holds: dict[int, str]) -> None:
         """Set `level_holds`, and tell the peers at once if they have changed."""
         if holds != self.level_holds:
-            self.level_holds, self.changed = holds, True
+            self.level_holds = holds
+            self.changed = True
             self.tick()
 
     def on_links_are(self, peer: Peer, message: LinksAre) -> None:
         """Keep a peer's report, and learn which members were closed (rule 4)."""
-        peer.report, self.changed = message, True
+        peer.report = message
+        self.changed = True
         for address, process_id in message.closing.items():
             if (other := self._state.peers.get(address)) is not None and other.process.process_id in ("", process_id):
                 other.closing = True
@@ -50,7 +53,8 @@ class Links:
         state = self._state
         if not self.changed and state.leader == self._reported_leader:
             return
-        self.changed, self._reported_leader = False, state.leader
+        self.changed = False
+        self._reported_leader = state.leader
         peers = state.peers.values()
         report = LinksAre(
             term=state.term,
@@ -77,7 +81,8 @@ class Links:
     def down(self) -> dict[str, list[str]]:
         """Return, for each member, the members to which it is known to have no connection. Thread-safe."""
         state = self._state
-        peers, members = list(state.peers.values()), sorted(state.members.all)
+        peers = list(state.peers.values())
+        members = sorted(state.members.all)
         connected = {peer.address: set(report.links) for peer in peers if (report := peer.report) is not None}
         connected[state.address] = {peer.address for peer in peers if peer.connected}
 

@@ -68,7 +68,8 @@ class Outbox:
     """Sends messages to peers."""
 
     def __init__(self, state: RaftState, network: TransportInterface) -> None:
-        self._state, self._network = state, network
+        self._state = state
+        self._network = network
         self.held: list[tuple[Peer, Message]] = []
         """The messages passed to `send_after_commit`, which wait for the next commit to disk."""
         # (peer, connection number, message) of each answer that did not fit into a send queue.
@@ -91,7 +92,8 @@ class Outbox:
 
     def retry_answers(self) -> None:
         """Retry the answers that did not fit into a send queue."""
-        unsent, self._unsent = self._unsent, []
+        unsent = self._unsent
+        self._unsent = []
         for answer in unsent:
             self.answer(*answer)
 
@@ -120,7 +122,8 @@ class Outbox:
     def send_held(self) -> None:
         """Send the held messages. The state that they depend on must already be on disk."""
         state = self._state
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for peer, message in held:
             if type(message) is AppendReply and message.term < state.term:
                 # The term has changed since this message was created. A new leader may have truncated the entries that
@@ -187,7 +190,8 @@ class ReplicatedLog:
     """Modifies the log, and updates the configurations and the peers to match."""
 
     def __init__(self, state: RaftState, network: TransportInterface) -> None:
-        self._state, self._network = state, network
+        self._state = state
+        self._network = network
         self.stamp: Callable[[bytes, int], bytes] | None = None
         """Takes a command and the term, and returns the command to append (see `archive.stamps`)."""
 
@@ -220,7 +224,8 @@ class ReplicatedLog:
 
     def follow_configuration(self) -> None:
         """Update this node's name, its peers and their connections to match the configurations."""
-        state, configurations = self._state, self._state.configurations
+        state = self._state
+        configurations = self._state.configurations
         state.address = configurations.own_name(state.store.identity.node_id) or state.address
         wanted = configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):

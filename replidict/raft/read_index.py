@@ -49,7 +49,10 @@ class ReadIndex:
     """Determines read indices, and how recent this node's copy is."""
 
     def __init__(self, state: RaftState, outbox: Outbox, elections: Elections, replication: Replication) -> None:
-        self._state, self._outbox, self._elections, self._replication = state, outbox, elections, replication
+        self._state = state
+        self._outbox = outbox
+        self._elections = elections
+        self._replication = replication
         self._rounds = QuorumRounds(state)
         self._term = 0  # the term to which `_rounds` belongs
         self._all_asked_at = -inf
@@ -82,7 +85,9 @@ class ReadIndex:
         """Begin one round for all new reads. If this node has lost leadership, pending reads get None."""
         state = self._state
         if (not state.is_leader or state.term != self._term) and self.unconfirmed:
-            waiting, self.unconfirmed, self.due = self.unconfirmed, [], inf
+            waiting = self.unconfirmed
+            self.unconfirmed = []
+            self.due = inf
             for _, _, answer in waiting:
                 answer(None)
         self.note_time()
@@ -90,7 +95,8 @@ class ReadIndex:
             self._rounds.count()  # the configuration may have fewer voters now
             self._answer_confirmed()
         if self.new:
-            new, self.new = self.new, []
+            new = self.new
+            self.new = []
             self._begin_round(new)
         elif self.unconfirmed and state.clock() >= self.due:
             self._send_round()  # repeat the round, because its messages may have been lost with a connection
@@ -113,8 +119,10 @@ class ReadIndex:
         self._answer_confirmed()
 
     def _send_round(self) -> None:
-        state, rounds = self._state, self._rounds
-        now, heartbeat = state.clock(), state.options.heartbeat
+        state = self._state
+        rounds = self._rounds
+        now = state.clock()
+        heartbeat = state.options.heartbeat
         message = ConfirmLeader(state.term, rounds.number)
         asks_all = not rounds.quickest or now >= min(self.due, self._all_asked_at + heartbeat)
         for address, peer in state.peers.items():
@@ -163,7 +171,8 @@ class ReadIndex:
     def on_read_index_request(self, peer: Peer, message: ReadIndexRequest) -> None:
         """Leader: answer a follower that asks for a read index."""
         state = self._state
-        term, connection = state.term, peer.connections
+        term = state.term
+        connection = peer.connections
         self.served += 1
 
         def reply(index: int | None) -> None:

@@ -49,7 +49,10 @@ class LeadershipTransfer:
     """Transfers leadership from this node to another voter."""
 
     def __init__(self, state: RaftState, outbox: Outbox, log: ReplicatedLog, read_index: ReadIndex) -> None:
-        self._state, self._outbox, self._log, self._read_index = state, outbox, log, read_index
+        self._state = state
+        self._outbox = outbox
+        self._log = log
+        self._read_index = read_index
         self.target: str | None = None
         """The voter that is to become the leader, or None if no transfer is in progress."""
         self._deadline = 0.0
@@ -96,7 +99,8 @@ class LeadershipTransfer:
         peer = state.peers.get(self.target)
         if not state.is_leader or peer is None or state.clock() >= self._deadline:
             self.target = None
-            held, self._held = self._held, []
+            held = self._held
+            self._held = []
             if state.is_leader:
                 for command in held:
                     self._log.append(command)
@@ -149,8 +153,13 @@ class Reconfiguration:
         """`on_newcomer` is called with the address and id of a node that uses `discover` and asks to join at a member's
         address. It returns why that node must ask again."""
         self._on_newcomer = on_newcomer
-        self._state, self._outbox, self._log, self._links = state, outbox, log, links
-        self._replication, self._transfer, self._digest_comparison = replication, transfer, digest_comparison
+        self._state = state
+        self._outbox = outbox
+        self._log = log
+        self._links = links
+        self._replication = replication
+        self._transfer = transfer
+        self._digest_comparison = digest_comparison
         # (log index, term, callback) of each request whose configuration is not committed yet.
         self._waiting: list[tuple[int, int, Answer]] = []
         # (leader's term, whether a target was named, callback) of each pending request to transfer leadership.
@@ -197,7 +206,9 @@ class Reconfiguration:
         self._outbox.answer(peer, peer.connections, self._progress(message.request_id))
 
     def _progress(self, request_id: int) -> MembersReply:
-        state, now, digest = self._state, self._state.clock(), self._digest_comparison.latest
+        state = self._state
+        now = self._state.clock()
+        digest = self._digest_comparison.latest
         if not state.is_leader:
             return MembersReply(state.term, request_id, None)
         peers = state.peers.values()
@@ -256,7 +267,8 @@ class Reconfiguration:
         return state.log.last_index
 
     def _added(self, change: AddMember) -> MemberSet | tuple[Verdict, str]:
-        members, address = self._state.members, change.address
+        members = self._state.members
+        address = change.address
         try:
             split_address(without_id(address))
         except ReplidictError as error:
@@ -290,7 +302,8 @@ class Reconfiguration:
             if change.node_id is None and address in members.identities:  # an operator adds a forgotten member again
                 node_ids[address] = members.identities[address]
             members = members.freeing(address, node_ids.get(address))
-        learners, readers = members.learners, members.readers - {address}
+        learners = members.learners
+        readers = members.readers - {address}
         if address not in members.voters:
             learners |= {address}
             readers |= set() if change.voter else {address}
@@ -302,14 +315,17 @@ class Reconfiguration:
     def _name_for(self, address: str, node_id: str) -> str:
         """Return the name under which a node asks to join: its own if it is a member already, that of the member at its
         address if there is one, and otherwise a name that no member has."""
-        state, members = self._state, self._state.members
+        state = self._state
+        members = self._state.members
         for name in (state.configurations.name_of(node_id), state.member_at(address)):
             if name is not None and name in members.all:
                 return name
         return with_id(address, node_id) if address in members.all else address
 
     def _removed(self, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
-        state, members, address = self._state, self._state.members, change.address
+        state = self._state
+        members = self._state.members
+        address = change.address
         if address not in members.all:
             if (wanted := members.without(address)) != members:
                 return wanted  # it was forgotten, and now it can't come back
@@ -333,7 +349,8 @@ class Reconfiguration:
 
     def _awaits_promotion(self) -> bool:
         """Whether there are fewer voters than `voter_count`, and a standby is ready to be promoted (rule 6)."""
-        members, peers = self._state.members, self._state.peers
+        members = self._state.members
+        peers = self._state.peers
         has_vacancy = members.autopilot is not None and len(members.voters) < members.autopilot.voter_count
         return has_vacancy and any(not peers[address].closing for address in self.up_to_date() & members.standbys)
 
@@ -344,7 +361,8 @@ class Reconfiguration:
 
     def _near(self) -> set[str]:
         """Return the reachable members: this leader, and the peers that have answered recently."""
-        state, rounds = self._state, self._replication.rounds
+        state = self._state
+        rounds = self._replication.rounds
         since = state.clock() - state.options.election_timeout
         return {state.address} | {
             peer.address
@@ -355,7 +373,8 @@ class Reconfiguration:
         }
 
     def _hand_over(self, change: TransferTo, answer: Answer) -> None:
-        state, address = self._state, change.address
+        state = self._state
+        address = change.address
         if address == state.address:
             answer("done", "")
         elif address is not None and address not in state.members.voters:
@@ -375,7 +394,8 @@ class Reconfiguration:
             self._promote()
 
     def _promote(self) -> None:
-        state, members = self._state, self._state.members
+        state = self._state
+        members = self._state.members
         for address in sorted(members.promotable & self._near()):
             if self._has_caught_up(state.peers[address]):
                 wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
@@ -397,7 +417,8 @@ class Reconfiguration:
         now = state.clock()
         index, began = peer.catching_up
         if peer.match_index >= index and now - began >= state.options.election_timeout:
-            index, began = peer.catching_up = state.commit_index, now
+            peer.catching_up = state.commit_index, now
+            index, began = peer.catching_up
         return peer.match_index >= max(index, 1) and peer.snapshot_sending is None
 
     def settle(self) -> None:
@@ -414,7 +435,8 @@ class Reconfiguration:
             del self._waiting[0]
             answer(verdict, "" if verdict == "done" else "the leader has stepped down")
         if self._handing_over and not (state.is_leader and self._transfer.target is not None):
-            ended, self._handing_over = self._handing_over, []
+            ended = self._handing_over
+            self._handing_over = []
             for term, to_whom_matters, answer in ended:
                 if state.is_leader and state.term == term:
                     answer("later", "the new leader did not take over in time")

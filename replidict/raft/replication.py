@@ -54,8 +54,11 @@ class Replication:
         snapshots: InstallSnapshot,
         digest_comparison: DigestComparison,
     ) -> None:
-        self._state, self._outbox, self._elections = state, outbox, elections
-        self._snapshots, self._digest_comparison = snapshots, digest_comparison
+        self._state = state
+        self._outbox = outbox
+        self._elections = elections
+        self._snapshots = snapshots
+        self._digest_comparison = digest_comparison
         self.rounds = QuorumRounds(state)
         """Every `AppendEntries` belongs to a round, so the replies also confirm that this node is still the leader."""
         self.entries_resent = 0
@@ -90,7 +93,8 @@ class Replication:
     def send(self) -> None:
         """Leader: send each follower the entries that it lacks, or a heartbeat."""
         state = self._state
-        now, last_index = state.clock(), state.log.last_index
+        now = state.clock()
+        last_index = state.log.last_index
         due = now - state.options.heartbeat
         for peer in state.peers.values():
             if peer.next_index <= last_index and peer.connected and self._send_entries(peer, now):
@@ -109,7 +113,8 @@ class Replication:
         self.commit_due = inf
         if not state.peers:
             return
-        now, committed = state.clock(), state.commit_index
+        now = state.clock()
+        committed = state.commit_index
         for peer in state.peers.values():
             index = committed if committed < peer.next_index else peer.next_index - 1
             if index <= peer.commit_sent or not peer.connected or peer.probing:
@@ -139,7 +144,8 @@ class Replication:
                 if prev_term is None:
                     self._snapshots.offer(peer)
                     break
-                found, bytes_found = log.entries_from(first, MESSAGE_BYTES), 0
+                found = log.entries_from(first, MESSAGE_BYTES)
+                bytes_found = 0
                 for entry in found:
                     bytes_found += len(entry.command)
                 self._read[first] = prev_term, found, bytes_found
@@ -165,7 +171,9 @@ class Replication:
         peer.sent_at = now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
 
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
-        state, rounds, digest_comparison = self._state, self.rounds, self._digest_comparison
+        state = self._state
+        rounds = self.rounds
+        digest_comparison = self._digest_comparison
         if now != self._header_fields[0]:
             if now - rounds.began_at >= state.options.heartbeat / 4:
                 rounds.begin(now)
@@ -173,7 +181,8 @@ class Replication:
             age = now - rounds.confirmed_at if state.committed_in_term else inf
             self._header_fields = now, age, state.listener.time_for_followers()
         _, age, time = self._header_fields
-        latest, told = digest_comparison.latest, peer.digest
+        latest = digest_comparison.latest
+        told = peer.digest
         message = AppendEntries(
             term=state.term,
             prev_index=prev_index,
@@ -206,7 +215,8 @@ class Replication:
             return  # rule 1
         peer.heard_at = state.clock()
         peer.stamp = message.stamp
-        peer.disk_full, peer.fitness = message.disk_full, message.fitness
+        peer.disk_full = message.disk_full
+        peer.fitness = message.fitness
         if message.round > self.rounds.answered.get(peer, 0):
             self.rounds.answer(peer, message.round)
             if message.round >= peer.round_trip.round:
@@ -280,12 +290,12 @@ class Follower:
         on_leader_message: Callable[[AppendEntries], None],
         digest_comparison: DigestComparison,
     ) -> None:
-        self._state, self._outbox, self._log = state, outbox, log
-        self._elections, self._on_leader_message, self._digest_comparison = (
-            elections,
-            on_leader_message,
-            digest_comparison,
-        )
+        self._state = state
+        self._outbox = outbox
+        self._log = log
+        self._elections = elections
+        self._on_leader_message = on_leader_message
+        self._digest_comparison = digest_comparison
         self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
         self._reassured_at = -inf  # when the last empty acknowledgement was sent (rule 3)
         self.leader_commit = inf
@@ -303,13 +313,16 @@ class Follower:
             return
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
-        self.leader_commit, self.leader_age = message.commit_index, message.age
+        self.leader_commit = message.commit_index
+        self.leader_age = message.age
         state.listener.on_leader_time(message.clock)
-        state.refuses_values, state.failure_tolerance = message.disk_full, message.failure_tolerance
+        state.refuses_values = message.disk_full
+        state.failure_tolerance = message.failure_tolerance
         full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
             self._digest_comparison.on_leader_digests(peer.address, message.digest, message.agreed)
-        digest, self._digest_comparison.answer = self._digest_comparison.answer, None
+        digest = self._digest_comparison.answer
+        self._digest_comparison.answer = None
         match_index = self._match(message)
         if match_index is None:
             reply = AppendReply(
@@ -421,7 +434,10 @@ class Forwarding:
         self, state: RaftState, outbox: Outbox, elections: Elections, propose: Callable[[bytes], None]
     ) -> None:
         """`propose` appends a command to the log. It is called only while this node is the leader."""
-        self._state, self._outbox, self._elections, self._propose = state, outbox, elections, propose
+        self._state = state
+        self._outbox = outbox
+        self._elections = elections
+        self._propose = propose
         self._refused = 0
         self._max_bytes = state.options.max_frame_bytes - BESIDE_COMMAND
         self.has_room = state.has_room

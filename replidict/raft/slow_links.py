@@ -38,10 +38,14 @@ LASTING = 2.0
 NOTABLE = 1.0
 """The same for rule 6. It is shorter, because a connection that has stalled is closed before `LASTING` is over."""
 
-FASTER, REPEATS = 4, 3
+FASTER = 4
+REPEATS = 3
 
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 60.0
-"""The seconds between two trials (rule 4)."""
+FIRST_PAUSE = 1.0
+"""The seconds before the first trial (rule 4)."""
+
+LONGEST_PAUSE = 60.0
+"""The most seconds between two trials (rule 4)."""
 
 TRIAL_LEVEL = 7
 """The feature level of the first release that knows `TryLinks`."""
@@ -64,7 +68,10 @@ class SlowLinks:
     def __init__(
         self, state: RaftState, outbox: Outbox, rounds: QuorumRounds, slowest_commit: Callable[[], float]
     ) -> None:
-        self._state, self._outbox, self._rounds, self._slowest_commit = state, outbox, rounds, slowest_commit
+        self._state = state
+        self._outbox = outbox
+        self._rounds = rounds
+        self._slowest_commit = slowest_commit
         self._late_after = LATE_HEARTBEATS * state.options.heartbeat
         self._slowdown: _Slowdown | None = None
         self.majority_wait = 0.0
@@ -87,7 +94,8 @@ class SlowLinks:
         for address, peer in state.peers.items():
             slowdown.most_in_flight[address] = max(slowdown.most_in_flight.get(address, 1), peer.in_flight_bytes)
         if now >= slowdown.trial_at:
-            slowdown.trial_at, slowdown.pause = now + slowdown.pause, min(2 * slowdown.pause, LONGEST_PAUSE)
+            slowdown.trial_at = now + slowdown.pause
+            slowdown.pause = min(2 * slowdown.pause, LONGEST_PAUSE)
             self._ask_for_trials(slowdown)
         return slowdown.passed if now >= slowdown.began_at + LASTING else set()
 
@@ -109,10 +117,13 @@ class SlowLinks:
             return
         trip.late_at = now
         if trip.late_since is None:
-            trip.late_since, trip.longest, trip.is_logged = now, 0.0, False
+            trip.late_since = now
+            trip.longest = 0.0
+            trip.is_logged = False
         trip.longest = max(trip.longest, seconds)
         if now >= trip.late_since + NOTABLE and self.is_late(peer):
-            peer.delay, peer.delayed_at = trip.longest, now
+            peer.delay = trip.longest
+            peer.delayed_at = now
         if now >= trip.late_since + LASTING and not trip.is_logged:
             trip.is_logged = True
             text = f"{peer.address} takes {seconds:.2f} s to answer: the link to it is slow, or either end is busy"
@@ -154,7 +165,8 @@ class SlowLinks:
 
     def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
         state = self._state
-        deadline, reached = state.clock() + request.within - self._slowest_commit(), {state.address}
+        deadline = state.clock() + request.within - self._slowest_commit()
+        reached = {state.address}
         awaited: set[str] = set()
 
         def on_reply(address: str, reply: MembersReply | None) -> None:

@@ -62,7 +62,9 @@ class RoundTrip:
 
     def start(self, number: int, now: float) -> None:
         """Time the first message of a round."""
-        self.is_wanted, self.round, self._sent_at = False, number, now
+        self.is_wanted = False
+        self.round = number
+        self._sent_at = now
 
     def stop(self, now: float) -> None:
         """Record that the peer has answered that round."""
@@ -95,8 +97,10 @@ class Peer:
         self.silence = 0.0  # for how many seconds the peer has been silent; written by `Autopilot`
         self.stored = 0  # the last committed entry that is known to be on its disk; written by `Addresses`
         self.health = Health()  # written by `Autopilot`
-        self.delay, self.delayed_at = 0.0, -inf  # its last spell of late answers; written by `SlowLinks`
-        self.zone, self.closing = "", False  # as last reported, even if that connection has ended
+        self.delay = 0.0  # of its last spell of late answers; written by `SlowLinks`
+        self.delayed_at = -inf
+        self.zone = ""  # as last reported, even if that connection has ended
+        self.closing = False  # likewise
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
@@ -120,7 +124,8 @@ class Peer:
         self.connected = True
         self.connections += 1
         self.election_timeout = 0.0  # the peer will resend it; a restart may have changed its `Options`
-        self.refused, self.outlived = [], []
+        self.refused = []
+        self.outlived = []
         self.reconnected()
 
     def on_disconnected(self) -> None:
@@ -155,7 +160,8 @@ class Peer:
 
     def probe(self, next_index: int) -> None:
         """Continue with the entry at `next_index`, with only one message in flight until it is acknowledged."""
-        self.next_index, self.probing = next_index, True
+        self.next_index = next_index
+        self.probing = True
         self.in_flight: deque[tuple[int, int]] = deque()  # (index of the last entry, size) of each unanswered message
         self.in_flight_bytes = 0
 
@@ -200,7 +206,9 @@ class MemberSet:
     @classmethod
     def of(cls, index: int, source: Configuration | MembersAre | schema.Members) -> Self:
         """Create a `MemberSet` from a log entry, a message or a record on disk."""
-        voters, learners, readers = frozenset(source.voters), frozenset(source.learners), frozenset(source.readers)
+        voters = frozenset(source.voters)
+        learners = frozenset(source.learners)
+        readers = frozenset(source.readers)
         autopilot = cmd.autopilot_of(source) if isinstance(source, Configuration) else source.autopilot
         return cls(index, voters, learners, readers, dict(source.node_ids), autopilot)
 
@@ -385,12 +393,18 @@ class RaftState:
         listener: EngineListener,
     ) -> None:  # fmt: skip
         """Initialize the state from this node's store, which is in `directory`."""
-        self.store, self.log, self.directory = store, store.log, directory
+        self.store = store
+        self.log = store.log
+        self.directory = directory
         self.own_address = store.identity.address
-        self.options, self.clock, self.rng, self.listener = options, clock, rng, listener
+        self.options = options
+        self.clock = clock
+        self.rng = rng
+        self.listener = listener
         self.log_throttle = LogThrottle(self.own_address)
         # Written by `Elections`. `leader` is a name, or None if the leader is unknown.
-        self.term, self.voted_for = store.term, store.voted_for
+        self.term = store.term
+        self.voted_for = store.voted_for
         self.role = Role.FOLLOWER
         self._committed_in = -1  # the last term known to have a committed entry
         self.leader: str | None = None
@@ -427,14 +441,13 @@ class RaftState:
     def shown(self) -> dict[str, str]:
         """Return what people know each member by, including the forgotten ones: its address. If another member was
         seen at that address since, it is a placeholder. Thread-safe."""
-        members, peers = self.members, self.peers.copy()
+        members = self.members
+        peers = self.peers.copy()
         moves = {node_id: number for number, node_id in enumerate(self.store.pins.addresses)}
 
         def claim(name: str) -> tuple[object, ...]:
-            is_connected, moved = (
-                name in peers and peers[name].connected,
-                moves.get(members.identities.get(name, ""), -1),
-            )
+            is_connected = name in peers and peers[name].connected
+            moved = moves.get(members.identities.get(name, ""), -1)
             return name == self.address, is_connected, name in members.all, moved, name
 
         names: dict[str, str] = {}
@@ -478,12 +491,14 @@ class RaftState:
 
     def round_trips(self) -> dict[str, float]:
         """Return the leader's recent round trip to each peer, in seconds. Other nodes have none. Thread-safe."""
-        now, peers = self.clock(), self.peers.copy()
+        now = self.clock()
+        peers = self.peers.copy()
         return {name: seconds for name, peer in peers.items() if (seconds := peer.round_trip.seconds(now)) is not None}
 
     def delays(self) -> dict[str, tuple[float, float]]:
         """Return, for each peer that has lately been slow, the longest wait for it and the seconds since then."""
-        now, peers = self.clock(), self.peers.items()
+        now = self.clock()
+        peers = self.peers.items()
         return {name: (peer.delay, ago) for name, peer in peers if (ago := now - peer.delayed_at) < DELAYS_KEPT}
 
     def has_room(self, size: int = 0) -> bool:
@@ -584,5 +599,6 @@ class QuorumRounds:
             if not members.is_majority({state.address} | answered):
                 break
             self._open.popleft()
-            self.confirmed, self.confirmed_at = number, began
+            self.confirmed = number
+            self.confirmed_at = began
             self.quickest = members.voters & answered

@@ -110,8 +110,12 @@ class Votes:
         self, members: MemberSet, voter_count: int, seen: Observations, leader: str, replace_after: float, now: float
     ) -> None:
         """`now` is the time on the leader's wall clock."""
-        self._members, self._voter_count, self._seen, self._leader = members, voter_count, seen, leader
-        self._replace_after, self._now = replace_after, now
+        self._members = members
+        self._voter_count = voter_count
+        self._seen = seen
+        self._leader = leader
+        self._replace_after = replace_after
+        self._now = now
         self._voters = members.voters
         self._lost = {address for address in members.voters if self._is_lost(seen[address])}
         self._closing = {address for address in members.voters - self._lost if seen[address].closing}
@@ -197,17 +201,20 @@ class Votes:
         return self._promote_best(f"{min(self._closing)} was closing") if self._closing else None
 
     def _promote_best(self, cause: str) -> Decision | None:
-        seen, staying = self._seen, self._voters - self._lost - self._closing
+        seen = self._seen
+        staying = self._voters - self._lost - self._closing
 
         def rank(address: str) -> tuple[bool, bool, Weakness, str]:
-            member, placement = seen[address], self._weakness({*staying, address})
+            member = seen[address]
+            placement = self._weakness({*staying, address})
             return self._is_troubled(member), not member.equipped, placement, self._id(address)
 
         return self._promote(min(self._ready, key=rank), cause) if self._ready else None
 
     def _begin_move(self) -> Decision | None:
         """Promote the standby that improves the placement most, if all voters are in good health (rule 7)."""
-        seen, voters = self._seen, self._voters
+        seen = self._seen
+        voters = self._voters
         if not all(seen[address].up_to_date and not seen[address].health.trouble for address in voters):
             return None
         proven = sorted(filter(self._is_proven, self._ready), key=self._id)
@@ -222,7 +229,8 @@ class Votes:
         return self._promote(address, "it has a higher leader_priority than a voter")
 
     def _is_proven(self, address: str) -> bool:
-        member, since = self._seen[address], self._now - RECENT * self._replace_after
+        member = self._seen[address]
+        since = self._now - RECENT * self._replace_after
         if not member.equipped or member.health.well_for < self._replace_after:
             return False
         changes = self._members.changes

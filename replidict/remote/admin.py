@@ -38,7 +38,8 @@ class RemoteAdmin:
 
     def __init__(self, copy: RemoteCopy, timeout: float) -> None:
         """`timeout` is the timeout for requests that have none of their own, in seconds."""
-        self.copy, self._timeout = copy, timeout
+        self.copy = copy
+        self._timeout = timeout
 
     def hand_over(self, to: str | None, seconds: float) -> None:
         """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the node
@@ -81,7 +82,8 @@ class RemoteAdmin:
 
         If `lasting` is set, wait as long as the node keeps sending its status (rule 3).
         """
-        copy, deadline = self.copy, clock() + seconds
+        copy = self.copy
+        deadline = clock() + seconds
         if copy.failure is not None:
             raise_copy(copy.failure)
         if in_node_thread():

@@ -66,7 +66,8 @@ class ConnectedAdmin(RemoteAdmin):
 
     def _download(self, temporary: Path, target: Path) -> Snapshot:
         """Download a backup. Try again if the node fails, or if it is behind this process's copy."""
-        link, deadline = link_of(self.copy), clock() + self._timeout
+        link = link_of(self.copy)
+        deadline = clock() + self._timeout
         revision = self.copy.machine.revision
         while True:
             try:
@@ -111,7 +112,8 @@ class ConnectedRunner(RemoteRunner):
         if security.token is not None and prefixes is None:
             prefixes = ("",)  # the node narrows this to what the token may read
         self._security = security
-        network, rng = partial(_network, security), random.Random()
+        network = partial(_network, security)
+        rng = random.Random()
         link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
         self.copy.proposals.has_token = security.token is not None
@@ -129,7 +131,8 @@ class ConnectedRunner(RemoteRunner):
     def after_fork(self) -> None:
         """A child that gets a token of its own can use the dict even if the parent's token has ended."""
         if self._security.token_function is not None and isinstance(self.copy.failure, AccessDenied):
-            self.copy.failure, self.stop_callbacks = None, StopCallbacks()
+            self.copy.failure = None
+            self.stop_callbacks = StopCallbacks()
         super().after_fork()
 
 

@@ -90,7 +90,10 @@ class NodeLink(ABC):
     def __init__(
         self, machine: StateMachine, poller: Poller, address: str, clock: Callable[[], float], rng: random.Random
     ) -> None:
-        self.poller, self.address, self.clock, self.rng = poller, address, clock, rng
+        self.poller = poller
+        self.address = address
+        self.clock = clock
+        self.rng = rng
         self.cluster_id = self.node_id = ""
         """The ids of the node's cluster and of the node, if they are known before its first status report."""
         self.connection: FrameConnection | None = None
@@ -239,7 +242,8 @@ class NodeLink(ABC):
 
     def _introduce(self, connection: FrameConnection, hello: msg.Attach | msg.Connect) -> None:
         """Use this new connection, and introduce this process to the node."""
-        self.connection, self.accepted = connection, False
+        self.connection = connection
+        self.accepted = False
         self._connections += 1
         self._unverified, _ = self.position
         hello = msgspec.structs.replace(hello, subscribe=self.copy.subscription(), program=program_name())
@@ -261,15 +265,19 @@ class NodeLink(ABC):
         """Drop the connection, and answer its pending requests with None."""
         if self.connection is not None:
             self.connection.close()
-        self.connection, self.accepted, self._route = None, False, None
+        self.connection = None
+        self.accepted = False
+        self._route = None
         self.copy.on_disconnected()
-        requests, self._requests = self._requests, {}
+        requests = self._requests
+        self._requests = {}
         for answer in requests.values():
             answer(None)
 
     def on_status(self, message: msg.NodeStatus) -> None:
         """Store a status report from the node."""
-        self.last_status, self._route = message, message.route
+        self.last_status = message
+        self._route = message.route
         self.reported.set()
         if message.route is not None and self._unverified:
             self.ask(lambda index: None)
@@ -373,7 +381,8 @@ class ReportedCluster:
     """The cluster's feature level and its clock, as the node reports them."""
 
     def __init__(self, machine: StateMachine, link: NodeLink) -> None:
-        self._machine, self._link = machine, link
+        self._machine = machine
+        self._link = link
 
     @property
     def current(self) -> int:

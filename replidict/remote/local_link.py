@@ -57,24 +57,31 @@ class LocalLink(NodeLink):
         `seek` raises an exception, the copy stops. `learn` is called with the `Attached` message of each node that
         accepts this process."""
         super().__init__(machine, createPoller("auto"), "an attached process", clock, random.Random())
-        self._options, self._seek, self._learn = options, seek, learn
+        self._options = options
+        self._seek = seek
+        self._learn = learn
         self.refusal: str | None = None
         """Why the node has temporarily refused this process, or None if it has not."""
         self.left: socket.socket | None = None
         """The connection's socket, kept after `leave`. Closing a dict waits for the node to close its end of this
         socket. If no other process uses the dict, the node releases the directory first."""
         self._seek_at = self._failed_at = -inf
-        self._silence, self._stepped_at = 0.0, clock()  # for how long this copy has run without a message
+        self._silence = 0.0  # for how long this copy has run without a message
+        self._stepped_at = clock()
 
     @override
     def for_child(self) -> LocalLink:
         link = LocalLink(self._machine, options=self._options, seek=self._seek, learn=self._learn)
-        link.cluster_id, link.node_id, link.address = self.cluster_id, self.node_id, self.address
+        link.cluster_id = self.cluster_id
+        link.node_id = self.node_id
+        link.address = self.address
         return link
 
     def identify(self, attached: msg.Attached) -> None:
         """Remember which node has accepted this process."""
-        self.cluster_id, self.node_id, self.address = attached.cluster_id, attached.node_id, attached.address
+        self.cluster_id = attached.cluster_id
+        self.node_id = attached.node_id
+        self.address = attached.address
 
     @property
     @override
@@ -135,7 +142,8 @@ class LocalLink(NodeLink):
 
     def _watch_silence(self) -> None:
         """Report a node that has stopped sending its status. If it is stuck, it can't report that itself."""
-        now, address = clock(), self.address
+        now = clock()
+        address = self.address
         # A longer time since the last step means that this process was paused.
         self._silence += min(now - self._stepped_at, LONGEST_PAUSE)
         self._stepped_at = now
@@ -176,14 +184,17 @@ class LocalLink(NodeLink):
                 self._learn(message)
                 self.identify(message)
                 self.node_level = message.level
-                self.accepted, self.refusal = True, None
+                self.accepted = True
+                self.refusal = None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):
                 if self.accepted:  # the node has failed
-                    try_again, self._failed_at = clock() >= self._failed_at + FAILS_AGAIN, clock()
+                    try_again = clock() >= self._failed_at + FAILS_AGAIN
+                    self._failed_at = clock()
                 if not try_again:
                     raise StorageError(why)
-                self.refusal, self._seek_at = why, clock() + REFUSED_PAUSE
+                self.refusal = why
+                self._seek_at = clock() + REFUSED_PAUSE
                 raise WireError("refused", why)
             case _:
                 self.copy.on_message(message)
@@ -197,5 +208,6 @@ class LocalLink(NodeLink):
     @override
     def leave(self) -> None:
         if self.post(msg.Leave()) and self.connection is not None:
-            self.left, self.connection = self.connection.detach(), None
+            self.left = self.connection.detach()
+            self.connection = None
         super().leave()

@@ -83,7 +83,8 @@ class NetworkLink(NodeLink):
         """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's."""
         poller, self._dialer = network()
         super().__init__(machine, poller, addresses[0], clock, rng)
-        self._network, self._timeout = network, timeout
+        self._network = network
+        self._timeout = timeout
         self.search = NodeSearch(addresses, self._dialer, rng, self._on_message)
         self.host = Host(addresses[0], None)
         """The host of the current or last connection. The node may know itself under another address."""
@@ -182,7 +183,8 @@ class NetworkLink(NodeLink):
     @override
     def step(self) -> None:
         now = self.clock()
-        paused, self._stepped_at = now - self._stepped_at - self._ping_interval, now
+        paused = now - self._stepped_at - self._ping_interval
+        self._stepped_at = now
         if paused > 0:  # rule 2
             self._heard_at += paused
             self._led_at += paused
@@ -313,7 +315,9 @@ class NetworkLink(NodeLink):
     def lost(self) -> None:
         if self._side is not None:
             self._side.close()
-        self._side, self._arrived_at, self._health = None, None, NodeHealth()
+        self._side = None
+        self._arrived_at = None
+        self._health = NodeHealth()
         super().lost()
 
     def _seek(self, now: float) -> None:
@@ -324,13 +328,15 @@ class NetworkLink(NodeLink):
         self._log_throttle.tick(now)
 
     def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
-        self.host, self._refusal = host, None
+        self.host = host
+        self._refusal = None
         self._heard_at = self._answered_at = now
         self._overdue.reset(now)
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
         applied, term_id = self.position
-        identity, has_copy = self.search.identity, self.copy.has_state
+        identity = self.search.identity
+        has_copy = self.copy.has_state
         hello = msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
         self._introduce(connection, hello)
 
@@ -350,13 +356,15 @@ class NetworkLink(NodeLink):
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         match message:
             case msg.Pong():
-                self._pong, self._answered_at = message, message.echo
+                self._pong = message
+                self._answered_at = message.echo
                 self._overdue.on_pong(message, self.clock())
                 self._judge(message, self.post)
             case msg.Connected(identity, address, old_secret, level):
                 self.node_level = level
                 self._note_secret(address, old_secret)
-                self.address, self.accepted = address, True
+                self.address = address
+                self.accepted = True
                 self.search.on_accepted(self.host, identity)
                 self.copy.on_accepted()
                 self._log_throttle.log("moves", self.clock(), f"uses {address}", logging.INFO, LINES_PER_MINUTE)
@@ -399,7 +407,8 @@ class NetworkLink(NodeLink):
     def on_status(self, message: msg.NodeStatus) -> None:
         """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
         if message.status.term > self.term:  # with another leader, other nodes may be the slow ones
-            self._accepted_lag, self._overdue.patience = FAILOVER_AFTER, PATIENCE
+            self._accepted_lag = FAILOVER_AFTER
+            self._overdue.patience = PATIENCE
         super().on_status(message)
         search = self.search
         known = search.addresses if message.route is None else search.given

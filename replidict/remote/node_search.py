@@ -110,7 +110,10 @@ class NodeSearch:
     def __init__(
         self, given: Sequence[str], dialer: Dialer, rng: random.Random, on_message: Callable[[bytearray], None]
     ) -> None:
-        self.given, self._dialer, self._rng, self._on_message = given, dialer, rng, on_message
+        self.given = given
+        self._dialer = dialer
+        self._rng = rng
+        self._on_message = on_message
         self.addresses = list(given)
         """The given addresses, followed by those that were learned from a node."""
         self.trusted = set(given)
@@ -125,7 +128,8 @@ class NodeSearch:
 
     def _failures(self, address: str) -> list[ReplidictError | None]:
         """Return why each host of an address has failed, with None for those that have not."""
-        name, hosts = self._names.get(address, _Name()), self._hosts
+        name = self._names.get(address, _Name())
+        hosts = self._hosts
         return [hosts[each].failure for each in name.targets if each in hosts] or [name.failure]
 
     @property
@@ -232,7 +236,9 @@ class NodeSearch:
 
     def inherit(self, parent: NodeSearch) -> None:
         """Take over what the parent of this forked process knows about the cluster."""
-        self.addresses, self.trusted, self.identity = parent.addresses, parent.trusted, parent.identity
+        self.addresses = parent.addresses
+        self.trusted = parent.trusted
+        self.identity = parent.identity
         self._names = {address: _Name(name.targets) for address, name in parent._names.items()}
 
     def _resolve(self, now: float, wanted: Sequence[str]) -> None:
@@ -253,17 +259,20 @@ class NodeSearch:
             if (targets := self._dialer.resolve(address)) is None:
                 name.asked_at = now if name.asked_at is None else name.asked_at
                 return
-            name.targets, name.failure = targets, None
+            name.targets = targets
+            name.failure = None
         except ReplidictError as error:
             name.failure = error
-        name.asked_at, name.valid_until = None, now + (LOOKUP_VALID if name.targets else RETRY_PAUSE)
+        name.asked_at = None
+        name.valid_until = now + (LOOKUP_VALID if name.targets else RETRY_PAUSE)
 
     def _awaits_names(self, now: float) -> bool:
         new = [name for name in self._names.values() if name.valid_until == -inf]
         return any(name.asked_at is not None and now < name.asked_at + LOOKUP_WAIT for name in new)
 
     def _begin_attempt(self, host: Host, now: float) -> None:
-        host.tried_at, self._attempt_at = now, now + NEXT_ATTEMPT_AFTER
+        host.tried_at = now
+        self._attempt_at = now + NEXT_ATTEMPT_AFTER
         try:
             host.attempt = self._dialer.dial(host.address, host.target, self._on_message)
         except ReplidictError as error:
@@ -272,7 +281,9 @@ class NodeSearch:
     def fail(self, host: Host, error: ReplidictError, now: float) -> None:
         """Note why a host can't be used, and go on to the next one."""
         _end_attempt(host)
-        host.failure, host.tried_at, host.retry_at = error, now, now + RETRY_PAUSE
+        host.failure = error
+        host.tried_at = now
+        host.retry_at = now + RETRY_PAUSE
         self._attempt_at = -inf
 
     def postpone(self, address: str, now: float) -> None:

@@ -21,7 +21,9 @@ from replidict.copy.proposals import SLOWEST_LINE, InFlight
 from replidict.protocol.copy_messages import Pong
 from replidict.remote.node_search import DialedConnection
 
-PATIENCE, PROMPT, WELL_AFTER = 3.0, 1.0, 16.0  # seconds
+PATIENCE = 3.0  # seconds
+PROMPT = 1.0  # seconds
+WELL_AFTER = 16.0  # seconds
 SLOWER = 4
 
 LARGE_BYTES = int(PATIENCE * SLOWEST_LINE)
@@ -90,7 +92,8 @@ class Overdue:
             self._pings.popleft()
         self._ping_since = self._pings[0] if self._pings else inf
         self._arrived_at = now
-        self._staleness, self._leader_age = now - pong.echo + pong.age, pong.leader_age
+        self._staleness = now - pong.echo + pong.age
+        self._leader_age = pong.leader_age
         if now - pong.echo > PROMPT or self._is_on_the_links:
             self._late_at = now
         elif now >= self._late_at + WELL_AFTER:
@@ -99,7 +102,8 @@ class Overdue:
     def on_part(self, transfer: Hashable, now: float) -> None:
         """Note that a part of a scan or an update has arrived (rule 3)."""
         began, _ = self._transfers.get(transfer, (self._arrived_at, now))
-        self._transfers[transfer], self._arrived_at = (began, now), now
+        self._transfers[transfer] = (began, now)
+        self._arrived_at = now
         if now >= began + LONG:
             self.excuse(now)
 
@@ -109,9 +113,11 @@ class Overdue:
         self._transfers = {each: times for each, times in self._transfers.items() if now < times[1] + self.patience}
         since, size = writes or (inf, 0)
         if since != self._write_since:
-            self._write_since, self._upload_began = since, now
+            self._write_since = since
+            self._upload_began = now
         if received != self._received:
-            self._received, self._download_began = received, now
+            self._received = received
+            self._download_began = now
         self.is_uploading = size >= LARGE_BYTES
         if self.is_uploading and self._upload_advances(connection, size, now) and now >= self._upload_began + LONG:
             self.excuse(now)
@@ -137,4 +143,5 @@ class Overdue:
 
     def on_move(self, now: float) -> None:
         """Be more patient with the next node (rule 4)."""
-        self.patience, self._late_at = 2 * self.patience, now
+        self.patience = 2 * self.patience
+        self._late_at = now

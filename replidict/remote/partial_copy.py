@@ -91,7 +91,8 @@ class PartialCopy(RemoteCopy):
         self._has_answered = self._was_short = False
         self._due = -inf  # when the next full step is due
         super()._begin(machine, link, wake_for_full_step)
-        self.prefixes, self.access = self._wanted, None  # a forked child may have another token
+        self.prefixes = self._wanted
+        self.access = None  # a forked child may have another token
         self._next_number = count(1).__next__
         self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
         self._watches = RemoteWatches(machine, self._options, self._next_number)
@@ -128,7 +129,8 @@ class PartialCopy(RemoteCopy):
 
     @override
     def status(self) -> Status:
-        status, progress = super().status(), self._progress
+        status = super().status()
+        progress = self._progress
         if progress is None:
             return status
         keys, leases, locks, waiting, expired, size = progress.counts
@@ -231,7 +233,8 @@ class PartialCopy(RemoteCopy):
 
     @override
     def step(self) -> None:
-        is_for_reads, self._has_answered = self._has_answered or self.reads.new, False
+        is_for_reads = self._has_answered or self.reads.new
+        self._has_answered = False
         self._was_short = bool(is_for_reads) and not self._needs_full_step and self.link.clock() < self._due
         if self._was_short:  # rule 8
             self.reads.step()
@@ -281,7 +284,8 @@ class PartialCopy(RemoteCopy):
                     self.link.on_part(effect.number)
                 elif type(effect) is fx.Progress:
                     self.link.updates += 1
-                    update, self._update = self._update, []
+                    update = self._update
+                    self._update = []
                     self._apply_update(update, effect)
                 else:
                     self._update.append(effect)
@@ -305,7 +309,8 @@ class PartialCopy(RemoteCopy):
 
     def _take_rights(self) -> Access | None:
         """Return the rights that come with this update, if any. If they can't be used, have the next step stop."""
-        granted, self._granted = self._granted, None
+        granted = self._granted
+        self._granted = None
         if granted is None:
             return None
         access = Access(granted.name, granted.read, granted.write)
@@ -317,7 +322,8 @@ class PartialCopy(RemoteCopy):
     @override
     def show_copy(self) -> None:
         """Raise `AccessDenied` instead if a copied prefix would look empty, even once the node is current (rule 7)."""
-        access, now = self.access, self.link.clock()
+        access = self.access
+        now = self.link.clock()
         needed = [each for each in self._wanted if each and not each.startswith(_OWN_KEYS)]
         if access is None or not (unreadable := [each for each in needed if not access.visible(each)]):
             super().show_copy()
@@ -393,7 +399,8 @@ class PartialCopy(RemoteCopy):
         prefixes = self.prefixes if access is None else access.visible(*self._wanted)
         self._apply_keys(kinds[fx.Row], progress, prefixes)
         if access is not None:
-            self.access, self.prefixes = access, prefixes
+            self.access = access
+            self.prefixes = prefixes
         if self._pinned and not has_gap:
             self._keep_history(kinds[fx.Row])
         self._note_progress(progress)
@@ -413,7 +420,8 @@ class PartialCopy(RemoteCopy):
 
     def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress, prefixes: tuple[str, ...]) -> None:
         """`prefixes` are those that the process copies from this update on."""
-        machine, changed = self.machine, dict[Hashable, Item | None]()
+        machine = self.machine
+        changed = dict[Hashable, Item | None]()
         for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
             if fx.is_under(key, prefixes) or key in self._pinned:  # the node may not know yet that a pin has ended
                 changed[key] = effect if type(effect) is fx.Row else None

@@ -58,7 +58,8 @@ class RemoteCopy(DictCopy):
         self._begin(machine, link(machine), wake)
 
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
-        self.link, link.copy = link, self
+        self.link = link
+        link.copy = self
         self.feature_level = self.cluster_clock = ReportedCluster(machine, link)
         super().__init__(machine, link, self.feature_level, self._options, wake)
         self._state: msg.StateHeader | None = None
@@ -76,7 +77,8 @@ class RemoteCopy(DictCopy):
         self.locks.abandon(OF_PARENT)
         for waiter in list(self.history.waiters.opened):
             waiter.closed = True
-        failure, has_token = self.failure, self.proposals.has_token
+        failure = self.failure
+        has_token = self.proposals.has_token
         self._begin(self.machine, self.link.for_child(), wake)
         self.proposals.has_token = has_token
         if failure is not None:
@@ -135,11 +137,13 @@ class RemoteCopy(DictCopy):
         link = self.link
         if slowness := link.slowness():
             return slowness
-        report, leader = link.last_status, link.leader
+        report = link.last_status
+        leader = link.leader
         # Without a route, the report may be from the previous node.
         if report is None or leader is None or link.route() is None or self.stuck:
             return None
-        node, behind = f"the node {link.address}", report.at - report.fresh_as_of
+        node = f"the node {link.address}"
+        behind = report.at - report.fresh_as_of
         if not report.status.is_leader and (why := blame_link_to_leader(node, leader, behind, self._options)):
             return why
         if (lag := link.lag()) is None:
@@ -156,7 +160,8 @@ class RemoteCopy(DictCopy):
 
     @override
     def status(self) -> Status:
-        reported, machine = self.link.known_status, self.machine
+        reported = self.link.known_status
+        machine = self.machine
         changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
         if not self.link.accepted or self.failure is not None:
             changed |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
@@ -204,7 +209,8 @@ class RemoteCopy(DictCopy):
 
     def _hide_expired(self) -> bool:
         """Hide the keys that the next entry will remove, as the node does. Returns whether any keys are hidden."""
-        last_status, machine = self.link.last_status, self.machine
+        last_status = self.link.last_status
+        machine = self.machine
         return (
             last_status is not None
             and last_status.expired > 0
@@ -237,7 +243,8 @@ class RemoteCopy(DictCopy):
 
     def on_disconnected(self) -> None:
         """Drop the part of the state that has arrived so far."""
-        self._state, self._rows = None, []
+        self._state = None
+        self._rows = []
 
     def on_message(self, message: msg.ForCopy) -> None:
         """Handle a message from the node. Raises `WireError` if it is out of order."""
@@ -253,7 +260,8 @@ class RemoteCopy(DictCopy):
                 self._report()
                 self.proposals.waiting = True  # the route may have changed
             case msg.StateHeader():
-                self._state, self._rows = message, []
+                self._state = message
+                self._rows = []
             case msg.Rows(rows, last):
                 self._rows += rows
                 if last:
@@ -276,7 +284,8 @@ class RemoteCopy(DictCopy):
         self.history.follow()
 
     def _load(self) -> None:
-        state, machine = self._state, self.machine
+        state = self._state
+        machine = self.machine
         if state is None or (self.has_state and state.index < machine.applied_index):
             raise WireError("protocol", "a state that is older than this copy")
         loaded = LoadedState(
@@ -292,7 +301,9 @@ class RemoteCopy(DictCopy):
         self.on_snapshot_installed()
         self._report()  # the node keeps all log entries after this state until it gets this report
         self.has_state = True
-        self._state, self._rows = None, []  # last, so that a caller who waits for the copy sees no gap
+        # Last, so that a caller who waits for the copy sees no gap.
+        self._state = None
+        self._rows = []
 
     def _report(self) -> None:
         """Tell the node about this process's watchers and writes, and what it has applied."""

@@ -26,8 +26,11 @@ from replidict.remote.link import NodeLink
 IN_FLIGHT = 1000
 """The maximum number of reads that the node has not answered yet."""
 
-RECENT_ROWS, RECENT_BYTES = 100, 16 * 1024
-"""How many values that were read are remembered for `DictCopy.last_read`, and how large each may be."""
+RECENT_ROWS = 100
+"""How many values that were read are remembered for `DictCopy.last_read`."""
+
+RECENT_BYTES = 16 * 1024
+"""How large each of those values may be."""
 
 _BARRIER = encode_query(NOTHING_BUT_ORDER)
 
@@ -44,7 +47,9 @@ class RemoteReads(Reads):
         before_sending: Callable[[], None],
     ) -> None:
         super().__init__(link, coordination, wake)
-        self._link, self._next_number, self._before_sending = link, next_number, before_sending
+        self._link = link
+        self._next_number = next_number
+        self._before_sending = before_sending
         self._sent: dict[int, Read] = {}
         self.recent: dict[bytes, bytes] = {}
         """Some values that were recently read, by their encoded keys. Any thread may look them up."""
@@ -68,12 +73,14 @@ class RemoteReads(Reads):
 
     def _send(self, read: Read) -> None:
         if type(read) is not QueryRead:
-            query, linearizable = _BARRIER, True
+            query = _BARRIER
+            linearizable = True
         elif read.query.level > self._link.node_level:
             read.answer(self._link.node_too_old())
             return
         else:
-            query, linearizable = read.encoded, read.linearizable
+            query = read.encoded
+            linearizable = read.linearizable
         number = self._next_number()
         self._sent[number] = read
         self._before_sending()
@@ -111,7 +118,9 @@ class RemoteReads(Reads):
 
     def on_disconnected(self) -> None:
         """Queue the unanswered reads again (rule 2)."""
-        sent, self._sent, self.is_served = self._sent, {}, False
+        sent = self._sent
+        self._sent = {}
+        self.is_served = False
         for read in reversed(sent.values()):
             if isinstance(read, QueryRead):
                 read.rows = []

@@ -88,7 +88,9 @@ class RemoteWatches:
     """All watches of a partial copy. Any thread may use `open` and `count`."""
 
     def __init__(self, machine: StateMachine, options: Options, next_number: Callable[[], int]) -> None:
-        self._machine, self._options, self._next_number = machine, options, next_number
+        self._machine = machine
+        self._options = options
+        self._next_number = next_number
         self._histories: dict[int, _WatchHistory] = {}
         self.new: deque[int] = deque()
         """The numbers of the watches that the node doesn't know yet."""
@@ -100,7 +102,8 @@ class RemoteWatches:
         now = self._machine.shown_revision
         # If `after` turns out to be from another cluster, the cursor goes back to a snapshot.
         history = _WatchHistory(self._machine, self._options, now if after is None else min(after, now))
-        number, history.wanted = self._next_number(), after
+        number = self._next_number()
+        history.wanted = after
         history.cursor = Cursor(history, interest, wake, now if after is None else after)
         self._histories[number] = history
         self.new.append(number)
@@ -124,7 +127,8 @@ class RemoteWatches:
         found = []
         for number in numbers:
             if (history := self._histories.get(number)) is not None and not history.is_described:
-                history.is_described, interest = True, history.cursor.interest
+                history.is_described = True
+                interest = history.cursor.interest
                 prefix = None if interest.prefix is None else pack_text(interest.prefix)
                 found.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.wanted))
         return found
@@ -149,7 +153,8 @@ class RemoteWatches:
         self._reached.revision = revision
         for each in confirmed:
             if (history := self._histories.get(each.watch)) is not None:
-                history.reached, history.wanted = self._reached, 0
+                history.reached = self._reached
+                history.wanted = 0
 
     def on_disconnected(self) -> None:
         """Keep all watches at the revision that they have reached."""

@@ -20,7 +20,8 @@ class SideConnection:
     """Connects when there is something to send, and disconnects when nothing has arrived for a while."""
 
     def __init__(self, dial: Callable[[], DialedConnection], clock: Callable[[], float]) -> None:
-        self._dial, self._clock = dial, clock
+        self._dial = dial
+        self._clock = clock
         self._connection: DialedConnection | None = None
         self._dialed_at = -inf
         self._unsent: list[bytes] = []
@@ -55,4 +56,5 @@ class SideConnection:
         """Close the connection. Idempotent."""
         if self._connection is not None:
             self._connection.close()
-        self._connection, self._unsent = None, []
+        self._connection = None
+        self._unsent = []

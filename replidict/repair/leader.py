@@ -87,7 +87,8 @@ class RepairCoordinator:
 
     def _name_of(self, node_id: str) -> str | None:
         """Return the name of the member with this id, even if it was forgotten (rule 4)."""
-        members, pins = self._state.members, self._state.store.pins.node_ids
+        members = self._state.members
+        pins = self._state.store.pins.node_ids
         known = {name: pins.get(name) for name in sorted(members.all)} | members.identities
         return next((name for name, each in known.items() if each == node_id), None)
 
@@ -132,7 +133,8 @@ class RepairCoordinator:
 
     def _inquiry(self, question: RepairQuestion) -> _Inquiry:
         """Return the recent inquiry for this node, or begin one."""
-        state, now = self._state, self._state.clock()
+        state = self._state
+        now = self._state.clock()
         since = now - CALL_VALID - state.options.election_timeout
         self._inquiries = {
             key: each for key, each in self._inquiries.items() if each.term == state.term and each.began > since

@@ -31,13 +31,15 @@ class MemberFile:
 
     def update(self, origin: str) -> None:
         """Bring the file up to date. A failure is only logged, because a node must be able to run on a full disk."""
-        engine, store = self._engine, self._engine.store
+        engine = self._engine
+        store = self._engine.store
         seen = engine.machine.level, store.members.index, store.pins.addresses
         if seen == self._seen and engine.clock() < self._check_at:
             return
         self._seen = seen
         self._check_at = engine.clock() + CHECK_INTERVAL
-        me, state = store.identity, engine.state
+        me = store.identity
+        state = engine.state
         peers = sorted(map(state.address_of, state.committed_members.all - {state.address}))
         record = MemberRecord(me.cluster_id, origin, me.node_id, me.address, peers)
         try:

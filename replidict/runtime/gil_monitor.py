@@ -53,7 +53,8 @@ class GilMonitor:
         # Under gevent, the node shares a thread with the program, and the switch interval has no effect on it.
         self._enabled = HAS_GIL and isinstance(_thread.start_new_thread, BuiltinFunctionType)
         self._samples = deque([(0.0, 0.0)] * SAMPLES, SAMPLES)  # as `wait` and `unaided_wait`
-        self._sampled_at, self._others = -inf, 0.0
+        self._sampled_at = -inf
+        self._others = 0.0
         self.wait = 0.0
         """How long the thread has recently waited each time it needed the GIL, in seconds."""
         self.unaided_wait = 0.0
@@ -95,12 +96,14 @@ class GilMonitor:
         if share < IDLE_SHARE:
             self._samples.extend([(0.0, 0.0)] * SAMPLES)
         else:
-            interval, began = sys.getswitchinterval(), clock()
+            interval = sys.getswitchinterval()
+            began = clock()
             sleep(NAP)
             wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
             is_long = wait >= 0.8 * interval
             self._samples.append((wait, scaled_wait(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
-        self._sampled_at, self._others = now, others
+        self._sampled_at = now
+        self._others = others
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
         self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and share >= BUSY_SHARE)

@@ -56,11 +56,13 @@ class Logger:
 
     def log(self, level: int, text: str, *arguments: object, error: bool = False) -> None:
         """Log a line. If `error` is true, include the traceback of the current exception."""
-        writer, thread = _writers[-1] if _writers else None, own_thread_name()
+        writer = _writers[-1] if _writers else None
+        thread = own_thread_name()
         if writer is None or thread is None:
             self._logger.log(level, text, *arguments, exc_info=error, stacklevel=2)
         elif writer.lines.qsize() < LINES_MAX:
-            frame, what = sys._getframe(1), sys.exc_info() if error else None
+            frame = sys._getframe(1)
+            what = sys.exc_info() if error else None
             code = frame.f_code
             record = self._logger.name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
             writer.lines.put(_Line(time.time(), threading.get_ident(), thread, record))
@@ -113,7 +115,8 @@ class LogWriter:
                 try:
                     _write(line)
                     if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
-                        dropped, self.dropped = self.dropped, 0
+                        dropped = self.dropped
+                        self.dropped = 0
                         logger.warning(
                             "%s dropped, because a logging handler took too long",
                             counted(dropped, "line was", "lines were"),
@@ -151,8 +154,10 @@ def _write(line: _Line) -> None:
     if logger.isEnabledFor(level):
         record = logger.makeRecord(*line.record)
         record.relativeCreated -= (record.created - line.created) * 1000
-        record.created, record.msecs = line.created, float(int(line.created % 1 * 1000))
-        record.thread, record.threadName = line.thread, line.thread_name
+        record.created = line.created
+        record.msecs = float(int(line.created % 1 * 1000))
+        record.thread = line.thread
+        record.threadName = line.thread_name
         logger.handle(record)
 
 
@@ -184,7 +189,9 @@ class LogThrottle:
         until, lines, left_out = self._counts.get(known, (now, 0, 0))
         if now >= until:
             self._report(known)
-            until, lines, left_out = now + INTERVAL, 0, 0
+            until = now + INTERVAL
+            lines = 0
+            left_out = 0
         if lines < most:
             self._counts[known] = until, lines + 1, left_out
             logger.log(level, "%s: %s", self._me, text)

@@ -68,6 +68,7 @@ def in_parts(entries: Iterable[Element], size: Callable[[Element], int], most: i
         total += size(entry)
         if total >= most:
             yield part
-            part, total = [], 0
+            part = []
+            total = 0
     if part:
         yield part

@@ -67,7 +67,9 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
         if len(where) < 5 or not what or what[0] not in paths:
             continue
         # A container may see only its own group, mounted under a path that is not the one in `paths`.
-        kind, root, top = what[0], where[3], Path(where[4].replace("\\040", " "))
+        kind = what[0]
+        root = where[3]
+        top = Path(where[4].replace("\\040", " "))
         below = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
         for group in (below, *below.parents):
             for name in _LIMIT_FILES[kind]:
@@ -97,7 +99,8 @@ if sys.platform == "win32":
                 ("peaks", ctypes.c_size_t * 2),
             )
 
-        job, extended_limits = JobLimits(), 9
+        job = JobLimits()
+        extended_limits = 9
         if kernel.QueryInformationJobObject(None, extended_limits, ctypes.byref(job), ctypes.sizeof(job), None):
             yield from (
                 limit for flag, limit in ((0x100, job.process_limit), (0x200, job.job_limit)) if job.flags & flag

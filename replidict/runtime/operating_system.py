@@ -264,7 +264,8 @@ class PipeEnd:
     """
 
     def __init__(self, number: int, sock: socket.socket | None = None) -> None:
-        self.number, self._socket = number, sock
+        self.number = number
+        self._socket = sock
         self._buffer = nonblocking.Buffer(PIPE_READ_BYTES)
 
     def read(self) -> None:
@@ -283,7 +284,8 @@ class PipeEnd:
 
     def close(self) -> None:
         """Close this end. Idempotent."""
-        number, self.number = self.number, -1
+        number = self.number
+        self.number = -1
         if self._socket is not None:
             self._socket.close()
         elif number >= 0:

@@ -22,7 +22,8 @@ def expand_home(path: str | os.PathLike[str]) -> Path:
 
     Raises `TypeError` if `path` is not a path, or `ValueError` if the home directory is unknown.
     """
-    literal, text = Path(path), os.fspath(path)
+    literal = Path(path)
+    text = os.fspath(path)
     if not str(literal).startswith("~"):
         return literal
     expanded = os.path.expanduser(text)

@@ -51,15 +51,18 @@ def _pause_since(asleep: float | None, now: float) -> list[tuple[float, float]]:
 
 def seconds_paused(within: float) -> float:
     """Return the total length of the pauses that have ended within the last `within` seconds."""
-    now, observers = clock(), _asleep_since.copy()
+    now = clock()
+    observers = _asleep_since.copy()
     if not observers:  # no dict is open, so the caller is a simulated node
         return 0.0
     # After a pause, the caller may run before the observers have recorded it.
     unrecorded = [pause for asleep in observers.values() for pause in _pause_since(asleep, now)]
-    total, counted = 0.0, -inf
+    total = 0.0
+    counted = -inf
     for began, ended in sorted([*_pauses.copy(), *unrecorded]):
         if ended > max(now - within, counted):
-            total, counted = total + ended - max(began, counted), ended
+            total = total + ended - max(began, counted)
+            counted = ended
     return total
 
 

@@ -31,7 +31,8 @@ if sys.platform == "linux":
         as one more descriptor. So a node with few connections has no further descriptor or system call."""
 
         def __init__(self) -> None:
-            self._poller, self._few = createPoller("auto"), set[int]()
+            self._poller = createPoller("auto")
+            self._few = set[int]()
             self._epoll: select.epoll | None = None
             self._crowd: dict[int, Callback] = {}
             self._process = process_id()

@@ -315,7 +315,8 @@ class RegularWork(HelperThread):
 
     def __init__(self, name: str, function: Callable[[], object], seconds: float) -> None:
         super().__init__(self._repeat, name)
-        self._function, self._seconds = function, seconds
+        self._function = function
+        self._seconds = seconds
 
     def _repeat(self) -> None:
         while not self._stopping.wait(self._seconds):

@@ -40,8 +40,11 @@ LATE = 0.2
 LOOK_AFTER = 2.0
 """The thread's stack is not examined until a turn has lasted this many seconds. An idle turn lasts up to one."""
 
-STUCK_AFTER, STUCK_ELECTIONS = 5.0, 4
-"""A node is stuck after this many seconds or this many election timeouts, whichever is longer."""
+STUCK_AFTER = 5.0
+"""A node is stuck after this many seconds, or after `STUCK_ELECTIONS` if that is longer."""
+
+STUCK_ELECTIONS = 4
+"""The same limit, in election timeouts."""
 
 LOG_EVERY = 60.0
 """How often a node that stays stuck logs that again, in seconds."""
@@ -90,7 +93,8 @@ def _sample(thread: int, cpu_time: Callable[[], float]) -> Sample | None:
     if top is None or frame is None:
         return None
     try:
-        thread_time, process_time = cpu_time(), time.process_time()
+        thread_time = cpu_time()
+        process_time = time.process_time()
     except OSError:
         return None
     description = f"{top.f_code.co_qualname} ({top.f_code.co_filename}, line {top.f_lineno})"
@@ -104,15 +108,19 @@ class Watchdog:
 
     def __init__(self, name: str, limit: float, sample: Callable[[], Sample | None], now: float) -> None:
         """`limit` is the result of `stuck_after`, and `sample` looks at the node's thread."""
-        self._name, self._limit, self._sample = name, limit, sample
-        self._turn, self._checked_at = -1, now
+        self._name = name
+        self._limit = limit
+        self._sample = sample
+        self._turn = -1
+        self._checked_at = now
         self._last: Sample | None = None
         self._seconds = 0.0  # how long the thread has made no progress
         self._log_at = limit
 
     def check(self, turn: int, now: float) -> Stuck | None:
         """Return whether the thread is stuck. `turn` counts the turns of its loop."""
-        elapsed, self._checked_at = now - self._checked_at, now
+        elapsed = now - self._checked_at
+        self._checked_at = now
         if turn != self._turn:
             self._turn = turn
             self._progressed(0.0, None)
@@ -121,7 +129,8 @@ class Watchdog:
             self._seconds += elapsed
         if self._seconds < LOOK_AFTER:
             return None
-        before, self._last = self._last, self._sample()
+        before = self._last
+        self._last = self._sample()
         last = self._last
         if last is None or (before is not None and _has_progressed(before, last, elapsed)):
             self._progressed(LOOK_AFTER, last)
@@ -143,12 +152,15 @@ class Watchdog:
     def _progressed(self, seconds: float, sample: Sample | None) -> None:
         if self._seconds >= self._limit:
             logger.warning("%s: this node runs again, after it was stuck for %.0f s", self._name, self._seconds)
-        self._seconds, self._last, self._log_at = seconds, sample, self._limit
+        self._seconds = seconds
+        self._last = sample
+        self._log_at = self._limit
 
 
 def _has_progressed(before: Sample, after: Sample, elapsed: float) -> bool:
     if before.place != after.place:
         return True
-    own, total = after.thread_time - before.thread_time, after.process_time - before.process_time
+    own = after.thread_time - before.thread_time
+    total = after.process_time - before.process_time
     # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.
     return after.uses_files and (own > 0.05 * elapsed or (own > 0.0005 * elapsed and total > 0.05 * elapsed))

@@ -64,7 +64,8 @@ class DueTimes:
     def latest(self, after: datetime, until: datetime) -> datetime | None:
         """Return the last due time that is later than `after` and not later than `until`, or None if there is none.
         This is a binary search, so years of missed times take only a few dozen steps."""
-        found, limit = None, until
+        found = None
+        limit = until
         while (first := self.after(found or after)) <= until:
             middle = first + (limit - first) / 2
             later = self.after(middle)

@@ -49,8 +49,11 @@ READ_EVERY = 10.0
 TRIES = 3
 """How often `open` tries to write a record that other processes keep changing."""
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
-"""The backoff after an error, in seconds. It doubles with each error, but ends at the next due time."""
+SHORTEST_PAUSE = 0.1
+"""The first backoff after an error, in seconds. It doubles with each error, but ends at the next due time."""
+
+LONGEST_PAUSE = 30.0
+"""The longest backoff, in seconds."""
 
 
 def record_key(prefix: str, name: str, options: Options) -> bytes:
@@ -98,7 +101,11 @@ class ScheduleLoop:
         `name` or `times` is invalid, and `EncodingError` if the codec can't store a record."""
         self._job = job
         prefix = job.prefix
-        self._copy, self._codec, self._seconds, self._prefix, self._times = copy, codec, seconds, prefix, times
+        self._copy = copy
+        self._codec = codec
+        self._seconds = seconds
+        self._prefix = prefix
+        self._times = times
         self._key = record_key(prefix, name, options)
         self.label = f"the schedule {name!r} of {prefix!r}"
         now = self._now()
@@ -160,7 +167,8 @@ class ScheduleLoop:
                 if look.changes_record:
                     yield from self._write(waiter, look)
                 else:
-                    self._pause, self._trouble = 0.0, None
+                    self._pause = 0.0
+                    self._trouble = None
                     yield from self._sleep(READ_EVERY, look.plan.next)
             except (ReplidictError, ValueError) as error:  # a rare cron expression may have no further time
                 self._note_trouble(error)
@@ -207,12 +215,14 @@ class ScheduleLoop:
 
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Look]:
         row = next(iter((yield from asking(waiter, Find([self._key]), self._seconds, linearizable)).rows), None)
-        stored, now = None if row is None else decode_record(row.value, self._codec), self._now()
+        stored = None if row is None else decode_record(row.value, self._codec)
+        now = self._now()
         self._has_caught_up |= linearizable
         planner = self._planner if self._has_caught_up else duplicate(self._planner)
         plan = planner.plan(stored, now, may_put=may_put)
         self._next = plan.next
-        was_ahead, self._is_ahead = self._is_ahead, is_ahead(plan.record, now)
+        was_ahead = self._is_ahead
+        self._is_ahead = is_ahead(plan.record, now)
         if self._is_ahead and not was_ahead:
             logger.warning(
                 "%s has put a job for %s, but this machine's time is %s, so a clock is or was wrong. The next job is "
@@ -232,7 +242,8 @@ class ScheduleLoop:
         result = yield from waiter.write(
             Prepared(cmd.Transact([(self._key, look.revision)], writes), size), self._seconds
         )
-        self._pause, self._trouble = 0.0, None
+        self._pause = 0.0
+        self._trouble = None
         if isinstance(result, int):
             self._planner.note(look.plan.record)
         return isinstance(result, int)

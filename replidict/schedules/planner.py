@@ -46,7 +46,8 @@ class Planner:
     """Plans for one process that has a schedule open."""
 
     def __init__(self, times: DueTimes, opened: datetime) -> None:
-        self._times, self._since = times, opened
+        self._times = times
+        self._since = opened
         self._seen: ScheduleRecord | None = None
         self._is_announced = False  # whether the record has had this process's definition
 
@@ -55,7 +56,8 @@ class Planner:
         if self._seen is None or (stored.last or EPOCH) >= (self._seen.last or EPOCH):
             self._seen = stored
         if stored.when == self._times.text:
-            self._since, self._is_announced = min(self._since, stored.since), True
+            self._since = min(self._since, stored.since)
+            self._is_announced = True
 
     def plan(self, stored: ScheduleRecord | None, now: datetime, *, may_put: bool = True) -> Plan:
         """Return what to do, given the stored record. Without `may_put`, a job that is due is left for later."""

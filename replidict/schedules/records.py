@@ -85,7 +85,8 @@ def _record_in(plain: Any) -> ScheduleRecord | None:
         record = msgspec.json.decode(plain, type=ScheduleRecord)
     else:
         record = msgspec.convert(plain, ScheduleRecord)
-    last, skipped = record.last, record.skipped or ()
+    last = record.last
+    skipped = record.skipped or ()
     if any(time.year not in YEARS for time in (record.since, record.next, last, *skipped) if time is not None):
         return None
     return record if all(last is not None and time <= last for time in skipped) else None

@@ -67,7 +67,9 @@ class NodeProcessState(logging.Handler):
     def __init__(self, settings: msg.NodeSettings, codec: RelayedCodec | None = None, source: Relay | None = None):
         """`codec` and `source` relay the programs' `codec=` and `discover=`, if this process needs them."""
         super().__init__()
-        self.settings, self.codec, self.source = settings, codec, source
+        self.settings = settings
+        self.codec = codec
+        self.source = source
         self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
         """Log lines of this process. The longest-attached program receives them and logs them."""
         self.gone: SimpleQueue[tuple[msg.Leave | msg.GiveWay | None, socket.socket]] = SimpleQueue()
@@ -145,8 +147,11 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"{directory / unix.NAME}: this node can't be shared with other processes: {error}"
             ) from error
         super().__init__(node, cluster, "attached")
-        self._directory, self._backups, self._clients = directory, backups, clients
-        self._security, self._node_process = security, node_process
+        self._directory = directory
+        self._backups = backups
+        self._clients = clients
+        self._security = security
+        self._node_process = node_process
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
         self._relay = None if node_process is None else node_process.codec
@@ -160,7 +165,8 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def status(self) -> Status:
         """Return the node's status, including the attached processes. Any thread may call this."""
-        status, processes = self._node.status(), list(self._processes.values())
+        status = self._node.status()
+        processes = list(self._processes.values())
         pids = {each.pid for each in processes if each.attached and each.pid}
         watchers = status.watchers + sum(each.watchers for each in processes)
         return replace(status, sharing="host", attached=tuple(sorted(pids)), watchers=watchers)
@@ -227,7 +233,8 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._on_activity(process)
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
-        node, identity = self._node, self._node.store.identity
+        node = self._node
+        identity = self._node.store.identity
         process.release = release_of(message.level, message.release)
         process.program = printable(message.program)
         process.max_level = message.max_feature_level or LEVEL
@@ -252,7 +259,8 @@ class AttachedProcesses(CopyFeed[_Process]):
         elif (other_log := self._other_log(message.applied, message.term_id)) is not None:
             why = other_log
         else:
-            process.pid, process.accepted = process.pid or message.pid, True
+            process.pid = process.pid or message.pid
+            process.accepted = True
             self._note_releases()
             attached = msg.Attached(
                 cluster_id=identity.cluster_id,
@@ -270,8 +278,10 @@ class AttachedProcesses(CopyFeed[_Process]):
             if not message.in_use:
                 return
             process.leases.update(message.leases)
-            process.oldest_state, process.term_id = message.applied, message.term_id
-            process.attached, process.leaves = next(self._order), None
+            process.oldest_state = message.applied
+            process.term_id = message.term_id
+            process.attached = next(self._order)
+            process.leaves = None
             self._reported = None
             self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
             logger.info("%s: process %s attached", node.engine.address, process.pid)

@@ -122,7 +122,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 None  # nothing was reported while no process was connected
             )
         process = _RemoteProcess(connection)
-        self._processes[id(process)], process.token = process, token
+        self._processes[id(process)] = process
+        process.token = token
         connection.listen(partial(self._on_message, process), partial(self._on_activity, process))
 
     @override
@@ -138,7 +139,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 continue
             if process.accepted:
                 self._note_releases()
-                address, connection = self._node.engine.address, process.connection
+                address = self._node.engine.address
+                connection = process.connection
                 logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
         self._feed()
         if not self._processes:
@@ -177,7 +179,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return
         address = self._node.engine.address
         # The next step replaces the status if it is outdated.
-        process.accepted, process.status = True, self._status if process.token is None else self._token_status
+        process.accepted = True
+        process.status = self._status if process.token is None else self._token_status
         process.oldest_state = message.applied
         process.term_id = message.term_id
         self._send(process, msg.Connected(cluster_identity(self._node), address, process.old_secret, LEVEL))
@@ -219,7 +222,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if not process.connection.full:
             engine = self._node.engine
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
-            state, time = engine.state, self._node.cluster_clock.now()
+            state = engine.state
+            time = self._node.cluster_clock.now()
             if isinstance(effects := process.feed, EffectFeed):
                 if self._reported is None:  # there was no step since the first process came, so there is no status
                     self._report_status(engine.clock())
@@ -252,7 +256,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         for process in self._processes.values():
             if (known := process.token) is None or process.is_dismissed:
                 continue
-            token, feed = tokens.by_id.get(known.id), process.feed
+            token = tokens.by_id.get(known.id)
+            feed = process.feed
             if token is None:
                 self._dismiss(process, known.access.ended())
             elif (token.access, token.generation) == (known.access, known.generation):

@@ -20,8 +20,11 @@ from replidict.server.relay import Relay
 from replidict.transport import unix
 from replidict.transport.sockets import look_up
 
-PROGRAM_WAIT, CALL_TIMEOUT = 2.0, 60.0
-"""How long a node process waits for a program that offers its function, and for the function's result, in seconds."""
+PROGRAM_WAIT = 2.0
+"""How long a node process waits for a program that offers its function, in seconds."""
+
+CALL_TIMEOUT = 60.0
+"""How long a node process waits for the function's result, in seconds."""
 
 LOOKUP_TIMEOUT = 5.0  # after this many seconds, a round goes on without the lookup
 STOP_POLL = 0.05  # how often a wait checks whether the node has stopped, in seconds
@@ -84,7 +87,8 @@ def call_source(source: Source) -> Listed:
         return error.usable, str(error)
     except BaseException as error:  # noqa: BLE001 -- including SystemExit, which must not end a thread of this package
         return [], f"its function has failed: {printable(''.join(format_exception_only(error)).strip())}"
-    valid, problem = set[str](), ""
+    valid = set[str]()
+    problem = ""
     for entry in entries:
         try:
             valid.add(checked_address(entry, "discover"))

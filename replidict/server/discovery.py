@@ -74,18 +74,22 @@ class Discovery(HelperThread):
     ) -> None:
         """`guard` is None without `archive=`."""
         super().__init__(self._repeat, "discovery")
-        self._node, self._security = node, security
-        self._voter, self._voter_count = voter, voter_count
+        self._node = node
+        self._security = security
+        self._voter = voter
+        self._voter_count = voter_count
         self._objection: Callable[[], str | None] = (lambda: None) if guard is None else guard.waiting_for
         self._address = node.engine.address
         self._timeout = Timeouts.of(node.engine.state.options).handshake
         self._lookups = Lookups(partial(resolve, source, self._address))
         self._log_throttle = LogThrottle(self._address)
-        self._logged, self._logged_at = (0, ""), 0.0
+        self._logged = (0, "")
+        self._logged_at = 0.0
         self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
 
     def _repeat(self) -> None:
-        began, (pause, longest) = clock(), BACKOFF
+        began = clock()
+        pause, longest = BACKOFF
         while self._node.read_only is None:
             try:
                 if (newcomer := self._node.newcomer) is None:
@@ -166,9 +170,11 @@ class Discovery(HelperThread):
         if self._node.newcomer is None:
             return
         level = logging.ERROR if newcomer.in_conflict else logging.INFO if seconds < MISSED_AFTER else logging.WARNING
-        line, now = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}"), clock()
+        line = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}")
+        now = clock()
         if line != self._logged or now >= self._logged_at + REPEAT_AFTER:
-            self._logged, self._logged_at = line, now
+            self._logged = line
+            self._logged_at = now
             self._log_throttle.log("its wait", now, line[1], level, LINES)
 
     # -- as a member --------------------------------------------------------------------------------------------------
@@ -178,7 +184,8 @@ class Discovery(HelperThread):
         addresses, problem = self._lookups.result(self._check_running)
         if problem:
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
-        connected, own = self._node.status().connected, self._node.store.identity.cluster_id
+        connected = self._node.status().connected
+        own = self._node.store.identity.cluster_id
         answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
         found = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
         self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
@@ -190,7 +197,8 @@ class Discovery(HelperThread):
     def _greet(self, client: Client) -> _OtherCluster | None:
         """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
         current members: all that this node knows may have moved, or have been replaced."""
-        engine, own = self._node.engine, self._node.store.identity.cluster_id
+        engine = self._node.engine
+        own = self._node.store.identity.cluster_id
         if client.node_id == self._node.store.identity.node_id and client.node_address != self._address:
             # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
             return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
@@ -224,7 +232,8 @@ class Discovery(HelperThread):
     def _stays(self, client: Client) -> bool:
         """Whether both clusters are going to stay. If one of them has no leader, it may be the old cluster of a
         recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
-        state, now = self._node.engine.state, clock()
+        state = self._node.engine.state
+        now = clock()
         if (
             now - self._found_since.get(client.cluster_id, now)
             > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout
@@ -241,7 +250,8 @@ def _is_other(cluster_id: str, node: RaftNode) -> bool:
 def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[str] = ()) -> None:
     """Have the status name the addresses in `found`, and no other address that was `asked`. Only the node's thread may
     call this."""
-    now, settled = node.clock(), set(asked)
+    now = node.clock()
+    settled = set(asked)
     kept = {address: until for address, until in node.other_cluster.items() if now < until and address not in settled}
     node.other_cluster = kept | dict.fromkeys(found, now + REPORTED_FOR)
 

@@ -27,8 +27,10 @@ class FoundingGuard:
         self._advice = advice
         self._archive = archive
         self._look: CallInThread[str | None] | None = None
-        self._began, self._patience = -inf, PATIENCE
-        self._objection, self._until = self._unreadable("it has not answered yet"), -inf
+        self._began = -inf
+        self._patience = PATIENCE
+        self._objection = self._unreadable("it has not answered yet")
+        self._until = -inf
 
     def _unreadable(self, why: object) -> str | None:
         return (
@@ -48,7 +50,8 @@ class FoundingGuard:
 
     def check(self, path: object, seconds: float) -> None:
         """Raise `StorageError` unless the archive turns out to be empty within `seconds`."""
-        look, deadline = self._begin(), clock() + seconds
+        look = self._begin()
+        deadline = clock() + seconds
         while not look.wait(POLL_INTERVAL) and clock() < deadline:
             give_up_if_cancelled()
         objection = look.result() if look.done() else self._unreadable(f"no answer within {seconds:g} s")
@@ -62,9 +65,12 @@ class FoundingGuard:
             self._patience *= 1 if self._look.done() else 2
             self._look = None
         if self._look is not None and self._look.done():
-            look, self._look = self._look, None
-            self._objection, self._until = look.result(), clock() + FRESH_FOR
+            look = self._look
+            self._look = None
+            self._objection = look.result()
+            self._until = clock() + FRESH_FOR
         if self._look is None and clock() >= self._until:
             self._objection = self._objection or self._unreadable("it has not answered yet")
-            self._look, self._began = self._begin(), clock()
+            self._look = self._begin()
+            self._began = clock()
         return self._objection and f"a cluster to join. It founds none, because {self._objection}"

@@ -19,6 +19,8 @@ def importing(key: object, job: JobDetails) -> cmd.ImportJob:
     """Return the write that makes a job of this key. A running job waits again, because its worker stays behind."""
     if not isinstance(key, str) or not is_numbered(key):
         raise ValueError(f"{brief(key)} is not the key of a job: a prefix and {DIGITS} digits")
-    rest_ms, failed = milliseconds(job.delay) if job.delay else 0, job.state == "failed"
-    prefix, number = key[:-DIGITS], int(key[-DIGITS:])
+    rest_ms = milliseconds(job.delay) if job.delay else 0
+    failed = job.state == "failed"
+    prefix = key[:-DIGITS]
+    number = int(key[-DIGITS:])
     return cmd.ImportJob(prefix, number, job.priority, rest_ms, job.attempts, failed, job.unique, job.error)

@@ -46,7 +46,9 @@ class Joiner:
         nevertheless. Raises `ValueError` if the new node's address is invalid, and `SecurityError` or another
         `ReplidictError` if the cluster refuses the node.
         """
-        address, member, seconds = self.address, self.member, self.seconds
+        address = self.address
+        member = self.member
+        seconds = self.seconds
         deadline = clock() + seconds
         unknown = False
         while True:
@@ -136,7 +138,9 @@ class JoinCheck(HelperThread):
     def __init__(self, joiner: Joiner, path: Path, cluster_ids: Container[str]) -> None:
         """`cluster_ids` are as in `Joiner.check_joined`."""
         super().__init__(self._check, "join check")
-        self._joiner, self._path, self._cluster_ids = joiner, path, cluster_ids
+        self._joiner = joiner
+        self._path = path
+        self._cluster_ids = cluster_ids
 
     def _check(self) -> None:
         joiner = self._joiner

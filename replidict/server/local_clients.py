@@ -24,7 +24,8 @@ class LocalClients:
 
     def __init__(self, node: RaftNode, serve: Callable[[Clients], None]) -> None:
         """`serve` begins to handle the requests of clients."""
-        self._node, self._serve = node, serve
+        self._node = node
+        self._serve = serve
         self._transport: TcpTransport | None = None
 
     def add(self, sock: socket.socket) -> None:
@@ -39,7 +40,8 @@ class LocalClients:
 
     def _new_transport(self) -> TcpTransport:
         """Return a transport that has neither a port nor peers."""
-        engine, identity = self._node.engine, self._node.store.identity
+        engine = self._node.engine
+        identity = self._node.store.identity
         transport = TcpTransport(
             engine,
             Node(identity.address),

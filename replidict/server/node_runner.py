@@ -157,7 +157,8 @@ class NodeRunner(ThreadRunner):
         self._is_of_parent = False
         self._node_process: NodeProcessState | None = None
         self._helpers: list[HelperThread] = []
-        self._security_settings, options = settings.security, settings.options
+        self._security_settings = settings.security
+        options = settings.options
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
@@ -177,10 +178,14 @@ class NodeRunner(ThreadRunner):
             self._connected = ConnectedProcesses(self.node, self.cluster)
             transport = self.node.engine.transport
             if isinstance(transport, TcpTransport):
-                clients, transport.on_process = transport.clients, self._connected.add
-                self.node.on_enter, transport.verifier_of = transport.enter, self.node.verifier_of
-                read_index, gate = self.node.engine.read_index, transport.token_gate
-                gate.fresh_as_of, gate.places = lambda: read_index.fresh_as_of, CONNECTED_MAX
+                clients = transport.clients
+                transport.on_process = self._connected.add
+                self.node.on_enter = transport.enter
+                transport.verifier_of = self.node.verifier_of
+                read_index = self.node.engine.read_index
+                gate = transport.token_gate
+                gate.fresh_as_of = lambda: read_index.fresh_as_of
+                gate.places = CONNECTED_MAX
                 gate.identity = partial(cluster_identity, self.node)
                 self._serve(clients)
             self._helpers.append(self._automatic)
@@ -240,7 +245,8 @@ class NodeRunner(ThreadRunner):
         self, settings: NodeSettings, security: Security | None, join: Joiner | None, codec: Codec, shared: bool
     ) -> ExitStack:
         """Read and check the node's files. Returns what to undo if the node can't be opened after all."""
-        directory, options = self.directory, settings.options
+        directory = self.directory
+        options = settings.options
         with ExitStack() as cleanup:
             cleanup.callback(self._helpers.clear)
             # Without a network or attached processes, nobody needs old log entries.
@@ -267,7 +273,8 @@ class NodeRunner(ThreadRunner):
                 memory=memory_limit(),
                 serves_programs=serves_programs,
             )
-            self.address, self.path = store.identity.address, directory.path
+            self.address = store.identity.address
+            self.path = directory.path
             self._check_founders(settings.founders)
             self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
             self.backups = Backups(self.node, self.directory.path)
@@ -290,7 +297,9 @@ class NodeRunner(ThreadRunner):
     ) -> Store:
         """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
         the node is still a member."""
-        directory, address, durability = self.directory, settings.address, settings.options.durability
+        directory = self.directory
+        address = settings.address
+        durability = settings.options.durability
         if _inode(directory.file) in _files_of_parents:
             raise StorageError(
                 f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
@@ -375,7 +384,8 @@ class NodeRunner(ThreadRunner):
         they can."""
         if self._archiving is not None:
             self._archiving.finish()
-        node, deadline = self.node, clock() + HAND_OVER_WITHIN
+        node = self.node
+        deadline = clock() + HAND_OVER_WITHIN
         if node.engine.state.members.autopilot is None:
             return
         with suppress(ReplidictError):  # the node has stopped
@@ -523,7 +533,8 @@ def _connect_store(
 def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:
     """Give the node in `store` the address in `settings`. Raises `ValueError` if its cluster doesn't allow that, and
     `StorageError` if the same node is still running at its old address."""
-    old, address = store.identity.address, settings.address
+    old = store.identity.address
+    address = settings.address
     if not store.may_move:
         raise ValueError(
             f"{path} belongs to the node {old}, which can't move to {address} yet: all members must first run with "
@@ -614,7 +625,9 @@ in_forked_child(_after_fork_in_child)
 
 def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
     """Return the factory that the engine calls to create the node's transport."""
-    options, identity, old = settings.options, store.identity, frozenset(old_clusters(store.recovered))
+    options = settings.options
+    identity = store.identity
+    old = frozenset(old_clusters(store.recovered))
 
     def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
         made = TcpTransport(

@@ -79,7 +79,8 @@ class Repairer:
         return self._security
 
     def _run(self, repair: Repair, security: Security) -> None:
-        settings, old = self._settings, repair.record.old
+        settings = self._settings
+        old = repair.record.old
         address = named_among([old.address], settings.address)
         if address != old.address and settings.discover is None:
             raise RepairRefusedError(f"it belongs to the node {old.address}, not to {address}. Use its own address")
@@ -145,7 +146,8 @@ class _LeaderSearch:
             if verdict.leader is not None:
                 self._addresses.add(verdict.leader)
             if verdict.outcome != "elsewhere":
-                found, self._leader = verdict, address
+                found = verdict
+                self._leader = address
         return found
 
     def _candidates(self, own: str) -> list[str]:

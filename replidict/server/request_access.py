@@ -22,8 +22,11 @@ from replidict.options import Options
 from replidict.protocol import client_messages as msg
 from replidict.server.token_holders import is_value
 
-ENTRIES_MAX, ENTRIES_BYTES = 4096, 512 * 1024
-"""How many entries a request may have, and how many bytes unless it has only one. `replidict import` sends less."""
+ENTRIES_MAX = 4096
+"""How many entries a request may have. `replidict import` sends fewer."""
+
+ENTRIES_BYTES = 512 * 1024
+"""How many bytes a request may have, unless it has only one entry."""
 
 _decode_entries = msgspec.msgpack.Decoder(
     Annotated[list[msg.EncodedEntry], msgspec.Meta(max_length=ENTRIES_MAX)]

@@ -98,7 +98,8 @@ def changes_for(
     revision, so that it can resume from that revision on another node. `only` is as in `Interest`. The `warning`
     goes into the first answer.
     """
-    history, woken = node.history, SimpleQueue[None]()
+    history = node.history
+    woken = SimpleQueue[None]()
     key = None if request.key is None else frozenset((canonical_key(request.key),))
     if key is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
@@ -146,7 +147,8 @@ def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
         length = len(key) + len(event.value or b"") + len(event.previous or b"")
         if some and size + length > PART_BYTES:
             yield EventsAnswer(number, found.revision, False, some)
-            some, size = [], 0
+            some = []
+            size = 0
         some.append(event)
         size += length
     yield EventsAnswer(number, found.revision, True, some)
@@ -266,10 +268,15 @@ class RequestHandler:
         status: Callable[[], Status],
     ) -> None:
         """`directory` is the node's directory, and `status` returns the node's status."""
-        self._node, self._clients, self._cluster, self._backups = node, clients, cluster, backups
+        self._node = node
+        self._clients = clients
+        self._cluster = cluster
+        self._backups = backups
         if not isinstance(codec, RelayedCodec):  # the programs behind a relay handle the labels
             codec = labelled(codec, node.machine.is_fully_labelled)
-        self._codec, self._directory, self._status = codec, directory, status
+        self._codec = codec
+        self._directory = directory
+        self._status = status
         self._options = node.engine.state.options
         self._operations: Operations[Any, Any] = Operations(
             node, Keyspace(node, self._options), ValueCodec(codec, self._options)
@@ -319,7 +326,9 @@ class RequestHandler:
             msg.ListTokensRequest: self._list_tokens,
             msg.RevokeTokenRequest: self._revoke_token,
         }
-        clients.on_request, clients.on_over, clients.access_of = self.on_request, self.on_over, self._access_of
+        clients.on_request = self.on_request
+        clients.on_over = self.on_over
+        clients.access_of = self._access_of
 
     def _access_of(self, token_id: str) -> Access | None:
         token = self._node.machine.coordination.tokens.by_id.get(token_id)
@@ -460,7 +469,9 @@ class RequestHandler:
         if_revision: int | None = None,
     ) -> Answer:
         values = self._values(call)
-        key, value, operations = decode_key(request.key), values.decode(request.value), values.operations
+        key = decode_key(request.key)
+        value = values.decode(request.value)
+        operations = values.operations
         if if_absent:
             return msg.ConditionAnswer(request.id, run(self._node, operations.add, key, value, modifiers, call.left))
         if if_revision is not None:
@@ -512,7 +523,9 @@ class RequestHandler:
         return (access := self._access_of(token_id)) is not None and access.may_read(key)
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
-        key, by, default = decode_key(request.key), *map(decode_untrusted, (request.by, request.default))
+        key = decode_key(request.key)
+        by = decode_untrusted(request.by)
+        default = decode_untrusted(request.default)
         try:
             total = run(self._node, self._operations.increment, key, by, default, call.left)
         except (TypeError, OverflowError) as error:
@@ -540,7 +553,8 @@ class RequestHandler:
                 )
 
     def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
-        entries, values = msg.decode_entries(request.entries), self._values(call)
+        entries = msg.decode_entries(request.entries)
+        values = self._values(call)
         pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, values.codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)
@@ -562,7 +576,8 @@ class RequestHandler:
         self._node.await_copy(request.timeout)
         after = None if request.after is None else decode_key(request.after)
         behind = after if type(after) is str else request.after
-        only, left = call.only(request.prefix), request.limit
+        only = call.only(request.prefix)
+        left = request.limit
         for prefix in [request.prefix] if only is None else only:
             texts, others = keys_in_order(self._node.machine, prefix, behind, left)
             yield from chain(map(encode_key, texts), others)

@@ -49,7 +49,10 @@ class SupersedeNotifier(HelperThread):
     def __init__(self, node: RaftNode, security: Security, address: str, old: dict[str, schema.Recovered]) -> None:
         """`old` maps the id of each old cluster to the record of its recovery."""
         super().__init__(self._watch, f"supersede notifier {address}")
-        self._node, self._security, self._address, self._old = node, security, address, old
+        self._node = node
+        self._security = security
+        self._address = address
+        self._old = old
         self._timeouts = Timeouts.of(node.engine.state.options)
         self._last_logged = ""  # the last line logged
         self._log_throttle = LogThrottle(node.engine.address)

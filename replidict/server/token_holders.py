@@ -14,9 +14,12 @@ from replidict.transport.framing import WireError
 MESSAGE_BYTES = 4 * 1024 * 1024
 """The maximum size of a message that is not a write or a query."""
 
-MESSAGE_PARTS, QUERY_PARTS = 200_000, 4 * QUERY_KEYS_MAX
-"""How many scalars and containers a message or the command in it may have, and how many a query. Each takes memory and
-time when it is decoded, however short it is."""
+MESSAGE_PARTS = 200_000
+"""How many scalars and containers a message, or the command in it, may have. Each takes memory and time when it is
+decoded, however short it is."""
+
+QUERY_PARTS = 4 * QUERY_KEYS_MAX
+"""How many scalars and containers a query may have."""
 
 IDS_MAX = 12_000
 """How many leases, requests, or watches and pins one message may name. The sender chooses their ids, and the time to

@@ -119,8 +119,10 @@ class AttachedRunner(RemoteRunner):
         within `timeout` seconds. If the node process can't open the node, raises the error that it reports.
         """
         self.path = absolute(path)
-        self._settings, self._attach_only = settings, settings is None
-        self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
+        self._settings = settings
+        self._attach_only = settings is None
+        self._given = settings  # `_learn` replaces `_settings` with those of the running node
+        self._codec = codec
         self._source = source
         self._log_throttle = LogThrottle(str(self.path))
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
@@ -238,7 +240,8 @@ class AttachedRunner(RemoteRunner):
                     return ValueError(f"{self.path}: {why}")
                 self._log_throttle.log(name, clock(), why)
             for name in ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ():
-                ours, theirs = getattr(wanted, name), getattr(reply.settings or wanted, name)
+                ours = getattr(wanted, name)
+                theirs = getattr(reply.settings or wanted, name)
                 if ours != theirs:
                     ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
                     why = (
@@ -350,7 +353,8 @@ class AttachedRunner(RemoteRunner):
                 self._starting = NodeStart(command, directory, self._settings, self._source)
             else:
                 started = NodeInProgram(directory, self._settings, self._codec, self._source)
-                failed, self._in_program = self._in_program, started
+                failed = self._in_program
+                self._in_program = started
                 if failed is not None:
                     failed.close()
         except InUseError:
@@ -367,7 +371,8 @@ class AttachedRunner(RemoteRunner):
 
     def _seek(self) -> socket.socket | None:
         """Return a connection to the node, or None. The copy's thread calls this, so it must not block."""
-        sock, self._unused = self._unused, None
+        sock = self._unused
+        self._unused = None
         try:
             sock = sock or self._find()
         except (StorageError, RemovedError):
@@ -393,7 +398,8 @@ class AttachedRunner(RemoteRunner):
     @override
     def _after_stop(self, has_stopped: bool) -> None:
         """If no other process uses the dict, the directory is no longer locked when this returns."""
-        starting, self._starting = self._starting, None
+        starting = self._starting
+        self._starting = None
         if starting is not None:
             starting.close()
         if self._in_program is not None:
@@ -411,8 +417,10 @@ class AttachedRunner(RemoteRunner):
     def _disconnect(self, seconds: float) -> None:
         """Close the connections to the node process. If no other program is attached to that process, wait up to
         `seconds` until it has released the directory."""
-        unused, self._unused = self._unused, None
-        left, self._link.left = self._link.left, None
+        unused = self._unused
+        self._unused = None
+        left = self._link.left
+        self._link.left = None
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):

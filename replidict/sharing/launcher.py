@@ -64,7 +64,8 @@ class NodeStart:
     ) -> None:
         """Start the process, and pass it the directory's lock. `command` is the result of `node_command`. `source` is
         the program's `discover=`, if that is a function. Raises `OSError` if the process can't be started."""
-        self._path, self._output = directory.path, b""
+        self._path = directory.path
+        self._output = b""
         self._discover = discover_answers(source or list)
         self._lookup: CallInThread[bytes] | None = None
         self._channel = open_closed_in_child(_Channel)
@@ -134,7 +135,8 @@ class NodeStart:
             self._output = self._output.replace(frame(request), b"")
             self._lookup = CallInThread(partial(self._discover, request), f"{OWN_THREADS}discover")
         if self._lookup is not None and self._lookup.done():
-            lookup, self._lookup = self._lookup, None
+            lookup = self._lookup
+            self._lookup = None
             with suppress(OSError):  # raised if the process has exited, which `is_over` reports
                 self._channel.ours.sendall(frame(lookup.result()))
 

@@ -24,7 +24,9 @@ class Offer:
 
     def __init__(self, directory: Path, offer: msg.OfferCodec | msg.OfferDiscover, answer: Callable[[bytes], bytes]):
         """Start the thread. Raises `RuntimeError` if that is impossible. `answer` must not raise."""
-        self._directory, self._offer, self._answer = directory, offer, answer
+        self._directory = directory
+        self._offer = offer
+        self._answer = answer
         self._stopped = False
         self._sock: socket.socket | None = None
         self.thread = OwnThread(self._run, f"{OWN_THREADS}relay")

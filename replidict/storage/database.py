@@ -59,7 +59,8 @@ class NodeConnection(sqlite3.Connection):
 
     @override
     def close(self) -> None:
-        wal, self.wal = self.wal, None
+        wal = self.wal
+        self.wal = None
         with ExitStack() as afterwards:
             if wal is not None:
                 afterwards.callback(wal.close)

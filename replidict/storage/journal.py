@@ -42,8 +42,14 @@ LARGE_KEYS = 10_000
 VALUE_BYTES = 512
 """Longer values are written to their rows. So few of them share a page that merging would save nothing."""
 
-DUE_SHARE, DUE_ROWS, DUE_BYTES = 0.25, 250_000, 32 * 1024 * 1024
-"""A merge begins when the records have rows for this share of the keys, or this many rows, or this many bytes."""
+DUE_SHARE = 0.25
+"""A merge begins when the records have rows for this share of the keys."""
+
+DUE_ROWS = 250_000
+"""A merge begins when the records have this many rows."""
+
+DUE_BYTES = 32 * 1024 * 1024
+"""A merge begins when the records have this many bytes."""
 
 MERGE_ROWS = 512
 """A small step of a merge writes at most this many keys."""
@@ -204,7 +210,8 @@ class RowJournal:
     """The journal of a running node. Only the node's thread uses it, and it writes in the caller's transactions."""
 
     def __init__(self, connection: sqlite3.Connection, file_format: FileFormat) -> None:
-        self._db, self._format = connection, file_format
+        self._db = connection
+        self._format = file_format
         self.keys = 0
         """How many keys the state table has. The owner keeps this up to date."""
         self.disk_is_tight: Callable[[], bool] = lambda: False
@@ -290,7 +297,8 @@ class RowJournal:
     def _append(self, record: Overwrites) -> None:
         if not self.rows:
             self._db.execute(_CREATE)
-        number, data = self.end, msgspec.msgpack.encode(record)
+        number = self.end
+        data = msgspec.msgpack.encode(record)
         self._db.execute("INSERT INTO journal VALUES (?, ?, ?)", (number, data, schema.numbered_row_crc(number, data)))
         self._remember(number, record, len(data))
         self._write_range()
@@ -346,7 +354,8 @@ class RowJournal:
         self._db.execute("DELETE FROM journal WHERE number < ?", (self._first,))
         self._write_range()
         if self._first == merge.end:
-            self.overwrites, self._merge = merge.later, None
+            self.overwrites = merge.later
+            self._merge = None
 
 
 def _if_scattered(positions: list[int]) -> Iterable[int]:

@@ -94,7 +94,8 @@ class LargeValues:
         entry = cut = 0
         for each, at, length in self._db.execute(lengths, (ids(applied + 1)[0],)):
             if each >> ENTRY_BITS != entry:
-                entry, cut = each >> ENTRY_BITS, 0
+                entry = each >> ENTRY_BITS
+                cut = 0
             found = self._log.remembered(entry)
             assert found is not None, "what the state table does not cover is in memory"
             self._wait(_Value(each, found.command, at + cut, length))
@@ -122,8 +123,12 @@ class LargeValues:
         if not found:
             return row
         self._format.add_large()
-        whole, left, written, end = memoryview(command), list[memoryview](), list[tuple[int, int, memoryview]](), 0
-        first, at = ids(index)[0], 0
+        whole = memoryview(command)
+        left = list[memoryview]()
+        written = list[tuple[int, int, memoryview]]()
+        end = 0
+        first = ids(index)[0]
+        at = 0
         for number, (start, length) in enumerate(found[: 1 << ENTRY_BITS]):
             left.append(whole[end:start])
             at += start - end

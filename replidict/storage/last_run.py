@@ -60,7 +60,8 @@ class LastRun:
 
     def __init__(self, store: Store, directory: Path, boot_id: str | None, clock: Callable[[], float]) -> None:
         """`clock` is the boot clock. If `boot_id` is None, nothing is read or written."""
-        self._path, self._clock = directory / NAME, clock
+        self._path = directory / NAME
+        self._clock = clock
         self._known_boot = boot_id is not None
         self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         node = store.identity.cluster_id, store.identity.node_id
@@ -68,9 +69,11 @@ class LastRun:
         last = self._read() if self._known_boot else None
         if last is not None and self._counts(last):
             if self._covers(last, store):
-                run.term, run.offset = last.term, last.offset
+                run.term = last.term
+                run.offset = last.offset
             if last.directory == run.directory:
-                run.leases, run.programs_wait = last.leases, last.programs_wait
+                run.leases = last.leases
+                run.programs_wait = last.programs_wait
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
@@ -92,7 +95,8 @@ class LastRun:
         by up to twice `tolerance` milliseconds."""
         run = self._run
         if run.term != term or run.offset is None or not 0 <= offset - run.offset <= 2 * tolerance:
-            run.term, run.offset = term, offset - tolerance
+            run.term = term
+            run.offset = offset - tolerance
             self._write()
 
     def note_cluster(self, cluster_id: str) -> None:
@@ -117,7 +121,8 @@ class LastRun:
 
     def _read(self) -> _RunRecord | None:
         with suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
-            checksum, data = file.read(4), file.read(SIZE)
+            checksum = file.read(4)
+            data = file.read(SIZE)
             if checksum == zlib.crc32(data).to_bytes(4):
                 return msgspec.json.decode(data, type=_RunRecord)
         return None
@@ -125,7 +130,8 @@ class LastRun:
     def _write(self) -> None:
         if not self._known_boot or _inode(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
-        create, self._create = self._create, 0
+        create = self._create
+        self._create = 0
         self._run.written_at = self._clock()
         data = msgspec.json.encode(self._run).ljust(SIZE)
         try:

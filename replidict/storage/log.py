@@ -219,7 +219,10 @@ def _whole(rows: sqlite3.Cursor, values: sqlite3.Cursor) -> Generator[LogRow]:
     with closing(rows), closing(values):
         waiting = next(values, None)
         for row in rows:
-            index, command, parts, start = row[0], row[2], list[bytes](), 0
+            index = row[0]
+            command = row[2]
+            parts = list[bytes]()
+            start = 0
             while waiting is not None and waiting[0] >> ENTRY_BITS <= index:
                 of, at, value = waiting
                 if of >> ENTRY_BITS == index:

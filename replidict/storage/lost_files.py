@@ -91,7 +91,9 @@ class PathListener:
 
     def __init__(self, directory: Path, poller: Poller, check: Callable[[], None]) -> None:
         """`check` raises `FilesLostError` to turn the process away."""
-        self._name, self._poller, self._check = _socket_name(directory), poller, check
+        self._name = _socket_name(directory)
+        self._poller = poller
+        self._check = check
         self._socket: socket.socket | None = None
         self.listen()
 
@@ -128,7 +130,8 @@ class PathListener:
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
-        sock, self._socket = self._socket, None
+        sock = self._socket
+        self._socket = None
         if sock is not None:
             if sock.fileno() >= 0:
                 self._poller.unsubscribe(sock.fileno())

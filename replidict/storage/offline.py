@@ -184,7 +184,9 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     The caller must hold the directory's lock. Raises `StorageError` if nothing can be read.
     """
     check_is_node(path)
-    file, note, diverged = path / FILE_NAME, path / directory.SUPERSEDED, path / directory.DIVERGED
+    file = path / FILE_NAME
+    note = path / directory.SUPERSEDED
+    diverged = path / directory.DIVERGED
     try:
         damage = needless_damage = None
         try:
@@ -282,7 +284,8 @@ def _tables_of(db: sqlite3.Connection) -> Database:
 def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
     """Return a URI with which SQLite can read this file without changing it (rule 1). Any files that are created for
     this are removed when `ends` is closed, except those that a node may be using, unless the caller `has_lock`."""
-    uri, shm = file.absolute().as_uri(), Path(f"{file}-shm")
+    uri = file.absolute().as_uri()
+    shm = Path(f"{file}-shm")
     if not wal_of(file).exists():
         return f"{uri}?immutable=1"
     if has_lock and not os.path.lexists(shm):
@@ -387,7 +390,9 @@ def find_damage(path: Path) -> Finding | None:
 
 
 def _look_for_damage(path: Path) -> Finding | None:
-    file, synced, is_running = path / FILE_NAME, not is_unsynced(path), is_locked(path)
+    file = path / FILE_NAME
+    synced = not is_unsynced(path)
+    is_running = is_locked(path)
     try:
         if is_running:  # it checks the rest itself, but it may be about to refuse its log
             check_log(file, synced=synced)
@@ -545,7 +550,8 @@ class Survivors:
         """
         if (refusal := self.refusal()) is not None:
             raise refusal
-        old, before = self.chosen.identity, self.chosen.recovered
+        old = self.chosen.identity
+        before = self.chosen.recovered
         new = schema.Identity(uuid.uuid4().hex, uuid.uuid4().hex, address or old.address)
         today = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         certain = self.certain and (before is None or before.certain)
@@ -578,8 +584,10 @@ class Survivors:
 
     def _rewrite(self, new: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
         """Write the new cluster to the chosen disk. `undo` is cancelled once the commit may have succeeded."""
-        chosen, file = self.chosen, self.chosen.path / FILE_NAME
-        index, term = chosen.last_index + 1, max(chosen.vote.term, chosen.last_term) + 1
+        chosen = self.chosen
+        file = self.chosen.path / FILE_NAME
+        index = chosen.last_index + 1
+        term = max(chosen.vote.term, chosen.last_term) + 1
         alone = cmd.Configuration([new.address], [], {new.address: new.node_id})
         added = [cmd.encode(alone)]
         metadata = {
@@ -616,10 +624,8 @@ class Survivors:
 def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:
     """Return the names of the voters whose disks are among `nodes`. A different node at a voter's address does not
     count."""
-    who, node_ids = (
-        {node.identity.address: node.identity.node_id for node in nodes},
-        {n.identity.node_id for n in nodes},
-    )
+    who = {node.identity.address: node.identity.node_id for node in nodes}
+    node_ids = {n.identity.node_id for n in nodes}
     return {name for name in members.voters if members.node_ids.get(name, who.get(name)) in node_ids}
 
 

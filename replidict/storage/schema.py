@@ -211,7 +211,8 @@ def another_node(address: str, known: str, node_id: str) -> str:
     )
 
 
-_NUMBER, _THREE_NUMBERS = struct.Struct("<q").pack, struct.Struct("<3q").pack
+_NUMBER = struct.Struct("<q").pack
+_THREE_NUMBERS = struct.Struct("<3q").pack
 
 
 def log_crc(index: int, term: int, command: bytes, committed: int) -> int:
@@ -487,7 +488,8 @@ def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tup
     if len(rows) == 1:  # most commits
         connection.execute(_statement(head, tail, len(rows[0]), 1), rows[0])
         return
-    start, total = 0, len(rows)
+    start = 0
+    total = len(rows)
     while start < total:
         left = total - start
         count = _MANY if left >= _MANY else min(left, ONE_STATEMENT)

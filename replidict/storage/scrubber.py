@@ -92,7 +92,11 @@ class Scrubber:
         """How many times the whole file has been read, and how many bytes have been read in total."""
         self.ended: float | None = None
         """The time at which the most recent pass ended, on the node's clock. None before the first one has ended."""
-        self._store, self._machine, self._directory, self._rate, self._clock = store, machine, directory, rate, clock
+        self._store = store
+        self._machine = machine
+        self._directory = directory
+        self._rate = rate
+        self._clock = clock
         self._db: sqlite3.Connection | None = None
         self._parts = (
             self._files,
@@ -145,7 +149,8 @@ class Scrubber:
             self._store.check_files()  # don't open another file that has taken its place
         if self._part == 0 and self._file_steps is None:
             self._began = now
-        self._size, self._until = 0, now + PIECE_SECONDS
+        self._size = 0
+        self._until = now + PIECE_SECONDS
         with self._store.errors("read"):
             try:
                 over = self._piece()
@@ -156,7 +161,8 @@ class Scrubber:
         self.bytes += self._size
         self._due = now + max(max(self._size, 1024) / self._rate, (self._clock() - now) / SHARE)
         if over:
-            self.passes, self.ended = self.passes + 1, now
+            self.passes = self.passes + 1
+            self.ended = now
             self._due = max(self._due, self._began + PASS_INTERVAL)
             self.on_pass()
 
@@ -195,7 +201,8 @@ class Scrubber:
         """Correct the count if these changes remove rows that were already read."""
         if self._after is None or self._count is None:
             return
-        reading, after = self._parts[self._part], self._after
+        reading = self._parts[self._part]
+        after = self._after
         if reading == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
             self._begin(self._part)
         elif reading == self._state:
@@ -271,7 +278,8 @@ class Scrubber:
         return self._counted(rows, all_read, None, "record") or self._after >= self._bound
 
     def _state(self, db: sqlite3.Connection) -> bool:
-        applied, items = self._store.applied, self._machine.items
+        applied = self._store.applied
+        items = self._machine.items
         self._bound = self._bound or applied.next_position
         removed: set[int] | None = None
         rows, all_read = self._take(key_rows(db, self._store.journal.overwrites, self._after or 0))
@@ -305,7 +313,8 @@ class Scrubber:
         return all_read
 
     def _sessions(self, db: sqlite3.Connection) -> bool:
-        sessions, changed = self._machine.sessions, self._changed(lambda changes: changes.sessions)
+        sessions = self._machine.sessions
+        changed = self._changed(lambda changes: changes.sessions)
         rows, all_read = self._take(session_rows(db, self._after or 0))
         for number, session in rows:
             if number not in changed and _pack(session) != _pack(sessions.get(number)):
@@ -313,7 +322,8 @@ class Scrubber:
         return self._counted(rows, all_read, self._store.applied.sessions, "session")
 
     def _system_rows(self, db: sqlite3.Connection) -> bool:
-        system_rows, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
+        system_rows = self._machine.system_rows
+        changed = self._changed(lambda changes: changes.system_rows)
         rows, all_read = self._take(read_system_rows(db, self._store.journal.overwrites, self._after or ""))
         for name, data in rows:
             if name not in changed and system_rows.get(name) != data:
@@ -332,12 +342,18 @@ SHRINK_PAGES = 256
 """At most this many pages are removed from the file in one step. At least this many free pages always stay in
 the file."""
 
-BESIDE_WRITES, IDLE = (0.004, 0.01), (0.01, 0.5)
-"""Limits for removing pages: `BESIDE_WRITES` under write load, `IDLE` otherwise. Each is a pair: the maximum duration
-of a step in seconds (excluding the final sync), and the maximum fraction of the thread's time spent on steps."""
+BESIDE_WRITES = (0.004, 0.01)
+"""The limits for removing pages under write load: the maximum duration of a step in seconds (excluding the final sync),
+and the maximum fraction of the thread's time spent on steps."""
 
-OVERDUE_AFTER, OVERDUE = 420.0, (0.004, 0.1)
-"""If pages are still being removed after `OVERDUE_AFTER` seconds, `OVERDUE` replaces `BESIDE_WRITES` (rule 7)."""
+IDLE = (0.01, 0.5)
+"""The same limits while there are no writes."""
+
+OVERDUE_AFTER = 420.0
+"""If pages are still being removed after this many seconds, `OVERDUE` replaces `BESIDE_WRITES` (rule 7)."""
+
+OVERDUE = (0.004, 0.1)
+"""The limits for removing pages once that is overdue."""
 
 LEFTOVER = 0.002, 0.25
 """The same limits for deleting leftover rows. That must be faster than the node can add rows."""
@@ -354,7 +370,8 @@ class Shrinker:
     this class."""
 
     def __init__(self, store: Store, clock: Callable[[], float]) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._due = clock() + SHRINK_EVERY
         self._check_at = self._due
         self._merge_at = clock()  # the earliest time for the next step of a merge
@@ -383,14 +400,16 @@ class Shrinker:
         now = self._clock()
         if now < self._due and (self._deleting or not self._store.table.leftover):
             return
-        store, idle = self._store, self._store.commits == self._commits
+        store = self._store
+        idle = self._store.commits == self._commits
         if now >= self._check_at:
             if idle and self._removes():
                 store.write_changes()
                 if not store.table.leftover:
                     store.tidy()
             began = self._clock()
-            (pages, free), room = store.pages(), store.measure()
+            pages, free = store.pages()
+            room = store.measure()
             self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
             self._free.append(free)
             if room <= 0:

@@ -213,7 +213,8 @@ def _read(
             applied: Applied = metadata["applied"]
             result = read_rows(db, applied)
             # Hash the file last, so that the hash also shows damage to rows that have already been read.
-            sha256, size = hashlib.file_digest(file, "sha256").digest(), file.tell()
+            sha256 = hashlib.file_digest(file, "sha256").digest()
+            size = file.tell()
     except Damage as error:
         raise StorageError(f"{path}: damaged: {error}") from error
     except FAILURES as error:

@@ -255,7 +255,8 @@ class StateTable:
 
     def written(self) -> None:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
-        (count, rows, size), self._taken = self._taken, (0, 0, 0)
+        count, rows, size = self._taken
+        self._taken = (0, 0, 0)
         self._rows -= rows
         self.bytes_behind -= size
         for _ in range(count):
@@ -328,7 +329,8 @@ class StateTable:
             keep_alive()
             db.execute("DELETE FROM state")
             keep_alive()
-        last, removed = {row.position: row for row in paced(changes.rows)}, changes.removed
+        last = {row.position: row for row in paced(changes.rows)}
+        removed = changes.removed
         removed.sort()
         for position in last.keys() & paced(removed):
             del last[position]
@@ -345,7 +347,8 @@ class StateTable:
         if changes.system_rows:
             self._format.upgrade_to(2)
         names = [name for name, data in changes.system_rows.items() if data is None]
-        edits, self._large.released = Edits(removed, [], names, self._large.released), []
+        edits = Edits(removed, [], names, self._large.released)
+        self._large.released = []
         leftover = self.leftover
         at_once = DELETE_AT_ONCE * (1 if len(leftover) < len(edits) else BESIDE_LEFTOVER)
         rows = min(len(edits), at_once) + len(puts)
@@ -446,7 +449,8 @@ def key_rows(db: sqlite3.Connection, journal: Overwrites, after: int = 0) -> Gen
     """Yield the position, key, value and revision of each key, in order. `after` is the position after which to begin.
     Like the functions below, this raises `Damage` if a checksum is wrong."""
     select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
-    edits, rows = unfinished(db), db.execute(select, (after,))
+    edits = unfinished(db)
+    rows = db.execute(select, (after,))
     stored = checked(_edited(rows, edits) if edits else rows, state_crc, "state row {}")
     return journal.over_keys(stored) if journal else stored
 

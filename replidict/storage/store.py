@@ -108,7 +108,8 @@ class Store:
         self.wal = wal
         self._wal_due_in: float = 0
         """How many more bytes may be committed before `_tend_wal` is due."""
-        self.commits, self._tidy_since = 0, -1
+        self.commits = 0
+        self._tidy_since = -1
         self._log_copied = False
         """Whether `tidy` has copied the whole write-ahead log to the database, so that the next write can reuse the
         log's file from its beginning."""
@@ -197,7 +198,8 @@ class Store:
     def load_into(self, machine: StateMachine) -> None:
         """Load the state from the tables into the state machine. Raises `StorageError`."""
         with self.errors("read"):
-            state, self._preloaded = self._preloaded, None
+            state = self._preloaded
+            self._preloaded = None
             machine.load(state or self._read_state())
 
     # -- what is to be written --------------------------------------------------------------------------------------
@@ -291,7 +293,10 @@ class Store:
         with self._write(), self._transaction():
             self._put_metadata(identity=identity, members=members, joined_at=members.index)
             self._db.execute("DELETE FROM fact WHERE name = 'promises'")
-        self.identity, self.members, self.promises, self.joined_at = identity, members, None, members.index
+        self.identity = identity
+        self.members = members
+        self.promises = None
+        self.joined_at = members.index
 
     # -- writing --------------------------------------------------------------------------------------------------
 
@@ -421,7 +426,8 @@ class Store:
         """Do one step of merging the journal, which must not be empty. Returns False if the disk has no room for that.
         Raises `StorageError`."""
         row_bytes = ROW_PAGES * self._page_bytes
-        rows_that_fit, least_rows = self.measure() / row_bytes, state_table.PIECE_ROWS
+        rows_that_fit = self.measure() / row_bytes
+        least_rows = state_table.PIECE_ROWS
         most_rows = int(min(most_rows, max(rows_that_fit, least_rows)))
         # Ask for room only if even a small step doesn't fit, because `has_room` may delete the history.
         if rows_that_fit < least_rows and not self.has_room(most_rows * row_bytes):
@@ -476,7 +482,8 @@ class Store:
     def delete_leftover(self, until: Callable[[], bool]) -> None:
         """Delete up to `DELETE_AT_ONCE` leftover rows, but stop early when `until` returns True. If the disk is nearly
         full, delete only one piece. Raises `StorageError`."""
-        leftover, most = self.table.leftover, state_table.DELETE_AT_ONCE
+        leftover = self.table.leftover
+        most = state_table.DELETE_AT_ONCE
         with self._write():
             if not self.table.fits(min(len(leftover), most) * ROW_PAGES):
                 most = state_table.PIECE_ROWS
@@ -524,7 +531,8 @@ class Store:
         then complete without its write-ahead log. Raises `StorageError`."""
         self.space = DiskSpace(self._db, None)
         self.table.fits = self.space.fits
-        open_files, self._open_files = self._open_files, None
+        open_files = self._open_files
+        self._open_files = None
         try:
             self.commit(commit_index)
             self.write_changes()
@@ -634,7 +642,8 @@ class Store:
         last = min(self.applied.index, self.log.start.index + excess, self.log.durable_index, *wanted)
         has_room = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
         kept = min(self.kept_after.values(), default=last) if has_room else last
-        self.is_held_back, last = kept < last, min(kept, last)
+        self.is_held_back = kept < last
+        last = min(kept, last)
         self.on_compact()
         if last > self.log.start.index:
             self._delete_entries(last)
@@ -651,7 +660,8 @@ class Store:
         self._put_metadata(log_start=self.log.start)
 
     def _move_on(self, applied: schema.Applied) -> None:
-        self.applied, self.journal.keys = applied, applied.rows
+        self.applied = applied
+        self.journal.keys = applied.rows
         self._put_metadata(applied=applied)
 
     def _put_metadata(self, **metadata: object) -> None:

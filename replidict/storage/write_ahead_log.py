@@ -164,7 +164,8 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
 
 def expected_size(file: Path) -> int:
     """Return the size that a database's log must have at least (rule 4). Raises `OSError`."""
-    mark, wal = read_mark(file.parent), wal_of(file)
+    mark = read_mark(file.parent)
+    wal = wal_of(file)
     if mark is None:
         return 0
     if (wal.stat().st_size if wal.exists() else 0) < mark.wal_bytes:

@@ -44,7 +44,8 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
     """
     worker = int("".join(filter(str.isdecimal, os.environ.get("PYTEST_XDIST_WORKER", ""))) or 0)  # `--tx` can name it
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    own, found = ports[worker % workers :: workers], list[int]()
+    own = ports[worker % workers :: workers]
+    found = list[int]()
     avoided = [*_recent][: len(own) // 2]
     while len(found) < count:
         port = _draw.choice(own)
@@ -132,7 +133,9 @@ class Cluster:
     ) -> None:
         if isinstance(n, bool) or not isinstance(n, int) or n < 1:
             raise ValueError(f"n={n!r}: must be a positive number of nodes")
-        self._timeout, self._options, self._codec = timeout, options, codec
+        self._timeout = timeout
+        self._options = options
+        self._codec = codec
         self._dicts: list[Dict] = []
         self._addresses: list[str] = [""] * n
         self._down: dict[int, socket.socket] = {}  # sockets that reserve the ports of killed nodes
@@ -178,7 +181,8 @@ class Cluster:
             codec=self._codec,
         )
         node = runner_of(d).node
-        node.wait, node.clock = self.clock.wait, self.clock.time
+        node.wait = self.clock.wait
+        node.clock = self.clock.time
         node.wall_clock = partial(self.clock._skip_ahead, node.wall_clock)
         return d
 

@@ -89,7 +89,8 @@ def _apply(proposals: Proposals, write: Write, failure: ReplidictError) -> None:
 
 
 def _answer(write: Write, failure: ReplidictError) -> None:
-    write.error, write.answered = failure, True
+    write.error = failure
+    write.answered = True
     write.done()
 
 

@@ -81,7 +81,8 @@ class ClientState:
     """One client."""
 
     def __init__(self, connection: SocketConnection, now: float, token: TokenInUse | None) -> None:
-        self.connection, self.token = connection, token
+        self.connection = connection
+        self.token = token
         self.token_id = connection.session.token_id
         self.under_way: dict[int, PendingRequest] = {}  # by request id
         self.since = now  # when the client last had a pending request or read part of an answer
@@ -110,7 +111,9 @@ class Clients:
     ) -> None:
         """`queue` sends a frame to a client. `part` sends a client a last message and then disconnects it. `drop`
         disconnects a client without a message. The last two arguments of `drop` are the reason's code and text."""
-        self._queue, self._part, self._drop = queue, part, drop
+        self._queue = queue
+        self._part = part
+        self._drop = drop
         self.room = BYTES_MAX + max_frame_bytes
         self.on_request: Callable[[int, Request], None] | None = None
         """Called with a client's number and its request."""
@@ -120,7 +123,8 @@ class Clients:
         self.access_of: Callable[[str], Access | None] = lambda token_id: _NOTHING
         """Returns what the token with this id allows, or None if it has ended."""
         self._clients: dict[int, ClientState] = {}  # by a number that is never reused
-        self._places, self._bytes = Shares(), Shares()
+        self._places = Shares()
+        self._bytes = Shares()
         self._last = 0
 
     def __len__(self) -> int:
@@ -250,7 +254,8 @@ class Clients:
         client = self._clients[number]
         connection = client.connection
         if connection.taken != client.taken or (client.under_way and connection.idle):
-            client.taken, client.since = connection.taken, now
+            client.taken = connection.taken
+            client.since = now
         for asked in list(client.under_way.values()):
             if now >= asked.begin_by:
                 self.on_over(number, asked.request)

@@ -30,7 +30,8 @@ class Certificate(NamedTuple):
 def make_certificate() -> Certificate:
     """Return a new self-signed certificate. The first call takes about 0.1 s, because it imports `cryptography`. Raises
     `SecurityError` on failure."""
-    context, password = tls_context(server=True), secrets.token_hex(32).encode()
+    context = tls_context(server=True)
+    password = secrets.token_hex(32).encode()
     try:
         der, pem = _issue(password)
         _load(context, pem, password)

@@ -40,7 +40,9 @@ from replidict.transport.timeouts import Timeouts
 
 
 # The reconnect backoff: the initial and maximum delay in seconds, and the growth factor.
-PAUSE_FIRST, PAUSE_LAST, PAUSE_FACTOR = 0.2, 0.5, 1.3
+PAUSE_FIRST = 0.2
+PAUSE_LAST = 0.5
+PAUSE_FACTOR = 1.3
 MISSED_CALL = 1.5  # seconds without a connection after which the node with the smaller address connects as well
 # A warning is logged if a peer's first connection or a name lookup takes longer than this.
 MISSED_AFTER = 5.0  # seconds
@@ -50,7 +52,8 @@ class Pair:
     """The connections between this node, whose address is `me`, and one peer."""
 
     def __init__(self, me: str, node: Node, address: str, now: float) -> None:
-        self.node, self._me = node, me
+        self.node = node
+        self._me = me
         self.address = address
         """Where the peer was last seen. `node.id` is its name."""
         self.live: SocketConnection | None = None
@@ -82,7 +85,10 @@ class Pair:
     def is_at(self, address: str) -> None:
         """Call the peer at this address from now on."""
         if address != self.address:
-            self.address, self.targets, self.lookup, self.due = address, [], None, -inf
+            self.address = address
+            self.targets = []
+            self.lookup = None
+            self.due = -inf
             self.remembered = []
             self._logged.clear()
 
@@ -100,15 +106,21 @@ class Pair:
     def opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
         self.is_at(address)
-        self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
-        self.targets, self._pause = [], PAUSE_FIRST
+        self.live = connection
+        self.calling = None
+        self.coming = None
+        self._turned_at = now
+        self.targets = []
+        self._pause = PAUSE_FIRST
         self._logged.clear()
-        self._met, self._missed_since = True, inf
+        self._met = True
+        self._missed_since = inf
 
     def lost(self, now: float) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
         brief = now < self._turned_at + MISSED_CALL
-        self.live, self._turned_at = None, now
+        self.live = None
+        self._turned_at = now
         self._wait(now)
         return brief
 
@@ -165,7 +177,9 @@ class Dialing:
     ) -> None:
         """`add` creates a `SocketConnection`. Its arguments are a socket that is already connecting, the peer's host,
         the peer, and the time by which the socket must be connected."""
-        self._loopback_only, self._add, self._log_throttle = loopback_only, add, log_throttle
+        self._loopback_only = loopback_only
+        self._add = add
+        self._log_throttle = log_throttle
         self._timeout = timeouts.connect
         self._threads: list[CallInThread[Any]] = []  # not finished yet
         self.probes: dict[str, CallInThread[bool]] = {}
@@ -198,12 +212,14 @@ class Dialing:
         if peer.lookup is None:
             if targets := numeric(host, port):
                 return targets
-            peer.lookup, peer.looked_up_since = self._begin(partial(look_up, host, port), "replidict-lookup"), now
+            peer.lookup = self._begin(partial(look_up, host, port), "replidict-lookup")
+            peer.looked_up_since = now
         if not peer.lookup.done():
             if not peer.remembered or now < peer.looked_up_since + LOOKUP_PATIENCE:
                 return []
             return self._fall_back(peer, now, f"DNS is slow to answer for {host!r}")
-        lookup, peer.lookup = peer.lookup, None
+        lookup = peer.lookup
+        peer.lookup = None
         try:
             peer.remembered = lookup.result()
         except ReplidictError as error:
@@ -265,7 +281,11 @@ class Dialing:
 # -- probing ----------------------------------------------------------------------------------------------------------
 
 
-ROUNDS, ROUND_INTERVAL = 10, 0.01  # how many times a probe tries to connect, and the seconds between attempts
+ROUNDS = 10
+"""How many times a probe tries to connect."""
+
+ROUND_INTERVAL = 0.01
+"""The seconds between two of those attempts."""
 
 _UNUSABLE = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH})
 """Errors for addresses that this machine can't use at all, for instance IPv6 addresses if IPv6 is off."""

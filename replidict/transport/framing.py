@@ -27,7 +27,9 @@ class WireError(Exception):
 
     def __init__(self, code: str, text: str, by_peer: bool = False) -> None:
         super().__init__(text)
-        self.code, self.text, self.by_peer = code, text, by_peer
+        self.code = code
+        self.text = text
+        self.by_peer = by_peer
 
 
 class FrameConnection(Protocol):
@@ -80,7 +82,8 @@ class FrameReader:
 
     def cut(self, data: bytes | bytearray | memoryview) -> Iterator[bytearray]:
         """Add received bytes and yield the complete bodies."""
-        buffer, start = self._buffer, 0
+        buffer = self._buffer
+        start = 0
         buffer += data
         try:
             while len(buffer) >= start + 4:
@@ -117,7 +120,8 @@ class TlsPipe:
     def __init__(self, context: ssl.SSLContext, server: bool) -> None:
         import ssl  # already loaded, because there is a context
 
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
         self._advice = "" if context.verify_mode == ssl.CERT_NONE else ": check cert=, key= and ca="
         self.up = False
@@ -126,7 +130,8 @@ class TlsPipe:
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes. Returns no bytes during the TLS handshake."""
-        received, parts = self._in, []
+        received = self._in
+        parts = []
         received.write(data)
         self.incomplete = False
         try:

@@ -168,7 +168,8 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 HANDSHAKE_MAX_BYTES = 4096
 FIRST_INPUT_MAX_BYTES = 64 * 1024
 # The bodies of control frames are one byte long. A message is always longer, because it is a tagged msgpack array.
-PING, CLOSE = b"\x00", b"\x01"
+PING = b"\x00"
+CLOSE = b"\x01"
 
 _REFUSALS = frozenset(
     {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied", "early"}
@@ -298,11 +299,16 @@ class WireSession:
         """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None
         self.output: list[bytes] = []
-        self._me, self._security, self._called = me, security, called
-        self._keys, self._certificate = keys, certificate
+        self._me = me
+        self._security = security
+        self._called = called
+        self._keys = keys
+        self._certificate = certificate
         self._verifier = b""  # that of the peer's token
         self._refusal_macs: tuple[bytes, ...] = ()  # those of the peer's `TokenRefused`
-        self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
+        self._admit = admit
+        self._bid_farewell = farewell
+        self._any_name = any_name
         self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
@@ -405,7 +411,9 @@ class WireSession:
 
     def answer_token(self, verifier: bytes, certificate: Certificate) -> None:
         """Go on with the handshake of a peer that names the token with this verifier."""
-        self.names_token, self._verifier, self._certificate = False, verifier, certificate
+        self.names_token = False
+        self._verifier = verifier
+        self._certificate = certificate
         self._send_hello()
         self.state = SessionState.AWAIT_TLS
 
@@ -426,7 +434,8 @@ class WireSession:
     def take_output(self) -> list[bytes]:
         """Return the frames that the session itself has generated. The caller must send them before any other
         frame."""
-        taken, self.output = self.output, []
+        taken = self.output
+        self.output = []
         return taken
 
     def encrypt(self, data: bytes | memoryview) -> bytes | memoryview:
@@ -504,7 +513,8 @@ class WireSession:
         if self._called is None:
             self._transcript = transcript_of((self._peers_hello, self._hello, *certificate))
             return
-        transcript, security = transcript_of((self._hello, self._peers_hello, *certificate)), self._security
+        transcript = transcript_of((self._hello, self._peers_hello, *certificate))
+        security = self._security
         if (token := security.token) is not None:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
@@ -565,7 +575,9 @@ class WireSession:
 
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
-        me, it, calling = self._me, printable(hello.address) or "a client", self._called is not None
+        me = self._me
+        it = printable(hello.address) or "a client"
+        calling = self._called is not None
         if hello.release.level < OLDEST.level:
             self._refuse("version", f"{it} runs replidict {hello.release.version}, and {me.address or 'this client'} "
                          f"{THIS.version}, which talks to {OLDEST.version} and later: upgrade it")  # fmt: skip
@@ -601,7 +613,8 @@ class WireSession:
 
     def _check_mode(self, hello: Hello, it: str) -> None:
         """Refuse a peer that protects the connection in another way than this side."""
-        security, me = self._security, self._me.address or "this client"
+        security = self._security
+        me = self._me.address or "this client"
         if security.token is not None:
             return  # a node takes a token in every mode
         if hello.token_id and self._called is None:
@@ -652,7 +665,8 @@ class WireSession:
         if (refused := self._admit(self.peer)) is not None:
             code, text = refused
             if code == "member":
-                self.unwelcome, self.farewell = text, self._bid_farewell()
+                self.farewell = self._bid_farewell()
+                self.unwelcome = text
             if self.farewell is None:
                 self._refuse(code, text)
 

@@ -32,7 +32,8 @@ class ProcessConnection:
     """One end of an authenticated connection, as a `FrameConnection`."""
 
     def __init__(self, traffic: Traffic, connection: SocketConnection) -> None:
-        self._traffic, self._connection = traffic, connection
+        self._traffic = traffic
+        self._connection = connection
         self.remote = connection.remote
         """The host at the other end, for log messages."""
         self.token_id = connection.session.token_id
@@ -41,7 +42,8 @@ class ProcessConnection:
 
     def listen(self, on_message: Handler, on_activity: Callable[[], None]) -> None:
         """Set the callbacks, which are the same as those of a `UnixConnection`."""
-        self._connection.on_message, self._connection.on_activity = on_message, on_activity
+        self._connection.on_message = on_message
+        self._connection.on_activity = on_activity
 
     @property
     def dead(self) -> bool:
@@ -73,7 +75,8 @@ class OutgoingConnection(ProcessConnection):
 
     def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler, security: Security) -> None:
         super().__init__(traffic, connection)
-        self._on_message, self._security = on_message, security
+        self._on_message = on_message
+        self._security = security
         self.max_bytes = FRAME_MAX
         """The size of the largest message that the node takes, once the connection is open."""
 
@@ -96,7 +99,8 @@ class OutgoingConnection(ProcessConnection):
     def is_open(self) -> bool:
         """Whether the handshake is complete. Raises `SecurityError` if it has failed because of the credentials, and
         `ReplidictError` if it has failed for another reason."""
-        error, session = self._connection.error, self._connection.session
+        error = self._connection.error
+        session = self._connection.session
         if error is not None:
             raise _handshake_error(error)
         if session.state is not SessionState.OPEN or session.peer is None:

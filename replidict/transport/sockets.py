@@ -91,7 +91,9 @@ class SocketConnection:
     def __init__(
         self, sock: socket.socket, session: WireSession, remote: str, called: str | None, deadline: float
     ) -> None:
-        self.sock, self.fd, self.session = sock, sock.fileno(), session
+        self.sock = sock
+        self.fd = sock.fileno()
+        self.session = session
         self.remote = remote
         """The host at the other end, for log messages."""
         self.called = called
@@ -160,7 +162,8 @@ class SocketConnection:
 
     def _chunk(self) -> bytes | memoryview:
         """Take the data for one write from the queue. Small frames are joined, and large ones are sliced."""
-        parts, room = list[memoryview](), CHUNK_BYTES
+        parts = list[memoryview]()
+        room = CHUNK_BYTES
         while self._frames and room:
             first = memoryview(self._frames.popleft())
             parts.append(first[:room])
@@ -186,7 +189,10 @@ class Listener:
         on_call: Callable[[socket.socket, str], None],
         log_throttle: LogThrottle,
     ) -> None:
-        self._poller, self._clock, self._on_call, self._log_throttle = poller, clock, on_call, log_throttle
+        self._poller = poller
+        self._clock = clock
+        self._on_call = on_call
+        self._log_throttle = log_throttle
         self._again = inf
         self._sockets = {sock.fileno(): sock for sock in listening(address, listen)}
         if listen is None:
@@ -348,10 +354,12 @@ def connected(sock: socket.socket) -> bool:
 #    election. After `HANDSHAKES_PER_TICK` answers, the other callers are not read until the owner's next tick.
 
 
-READ_BYTES, READ_BYTES_UNAUTHENTICATED = 256 * 1024, 16 * 1024
+READ_BYTES = 256 * 1024
+READ_BYTES_UNAUTHENTICATED = 16 * 1024
 HANDSHAKES_PER_TICK = 24  # more than `ACCEPTS_PER_POLL`, so that a backlog shrinks
 
-_READ, _WRITE = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR, POLL_EVENT_TYPE.WRITE
+_READ = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
+_WRITE = POLL_EVENT_TYPE.WRITE
 _BEFORE_PROOFS = SessionState.AWAIT_HELLO, SessionState.AWAIT_TLS
 
 
@@ -374,8 +382,12 @@ class Traffic:
         moved: Callable[[SocketConnection], None],
         ended: Callable[[SocketConnection, str, str, bool], None],
     ) -> None:
-        self._poller, self._clock, self._handshake_timeout = poller, clock, handshake_timeout
-        self._on_session_event, self._moved, self._ended = on_event, moved, ended
+        self._poller = poller
+        self._clock = clock
+        self._handshake_timeout = handshake_timeout
+        self._on_session_event = on_event
+        self._moved = moved
+        self._ended = ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
         self.handshakes_left = HANDSHAKES_PER_TICK
@@ -398,7 +410,8 @@ class Traffic:
             connection.queue(framed)
             self._flush(connection)
             return
-        data, sent = framed if session.tls is None else session.tls.encrypt(framed), 0
+        data = framed if session.tls is None else session.tls.encrypt(framed)
+        sent = 0
         try:
             sent = nonblocking.send(connection.sock, data)
         except BlockingIOError:
@@ -422,7 +435,8 @@ class Traffic:
         """Mark a connection as failed, and notify the owner. `close_failed` closes the socket later. For a broken
         connection, `code` is "ended" if the other end definitely closed it, and "lost" otherwise."""
         if not connection.dead:
-            connection.dead, connection.ended = True, code in ("ended", "closed")
+            connection.dead = True
+            connection.ended = code in ("ended", "closed")
             connection.error = WireError(code, text, by_peer)
             self.dead.append(connection)
             self._ended(connection, code, text, by_peer)
@@ -499,7 +513,8 @@ class Traffic:
             self.fail(connection, error.code, error.text, error.by_peer)
         else:
             if connection.session.output or connection.session.state is not SessionState.OPEN:
-                taken, tls = connection.taken, connection.session.tls
+                taken = connection.taken
+                tls = connection.session.tls
                 self.say(connection)
                 if connection.called is None and tls is not None and not tls.up and connection.taken > taken:
                     self.handshakes_left -= 1

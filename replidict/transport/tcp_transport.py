@@ -181,8 +181,11 @@ class TcpTransport(Transport):
     ) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
         self._engine: MemberInterface = sync_obj
-        self._me, self._security, self._clock = identity, security, clock
-        self._max_frame_bytes, self._timeouts = max_frame_bytes, timeouts
+        self._me = identity
+        self._security = security
+        self._clock = clock
+        self._max_frame_bytes = max_frame_bytes
+        self._timeouts = timeouts
         self._keys = security.shared_keys(identity.cluster_id)
         self._certificate = make_certificate() if security.mode == "secret" else None
         self._peers: dict[str, Pair] = {}
@@ -232,7 +235,8 @@ class TcpTransport(Transport):
 
     def enter(self, cluster_id: str) -> None:
         """Accept the nodes of this cluster, because this node has become a member. So far, it had no cluster."""
-        self._me, self._keys = replace(self._me, cluster_id=cluster_id), self._security.shared_keys(cluster_id)
+        self._me = replace(self._me, cluster_id=cluster_id)
+        self._keys = self._security.shared_keys(cluster_id)
 
     def leave(self) -> None:
         """Disconnect all nodes, and refuse them from now on. Clients are still served."""
@@ -283,7 +287,8 @@ class TcpTransport(Transport):
 
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
-        self._encoded, self._traffic.handshakes_left = (None, b""), HANDSHAKES_PER_TICK
+        self._encoded = (None, b"")
+        self._traffic.handshakes_left = HANDSHAKES_PER_TICK
         self._close_failed()
         for address in self._dialing.take_refused():
             self._engine.peer_refused(address)
@@ -332,7 +337,8 @@ class TcpTransport(Transport):
         return not self._connections
 
     def _tick_by(self, time: float) -> None:
-        self._wake, self.due = min(self._wake, time), min(self.due, time)
+        self._wake = min(self._wake, time)
+        self.due = min(self.due, time)
 
     @override
     def destroy(self) -> None:
@@ -390,7 +396,8 @@ class TcpTransport(Transport):
         client. A non-member is sent the list of members and then disconnected."""
         # The session has already sealed some frames of its own, so these must be queued before any others.
         self._traffic.say(connection)
-        session, now = connection.session, self._clock()
+        session = connection.session
+        now = self._clock()
         assert session.peer is not None
         if connection.dead:
             return
@@ -411,7 +418,8 @@ class TcpTransport(Transport):
                 self._complain(connection, "member", session.unwelcome or "")
             self._send_and_close(connection, frame(encode(session.farewell)))
             return
-        peer, process = self._pair_of(session.peer), session.peer.process
+        peer = self._pair_of(session.peer)
+        process = session.peer.process
         if peer is None or peer.node.id in self._cut:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
@@ -535,12 +543,16 @@ class TcpTransport(Transport):
             awaited = self.clients.needs_pings(connection.client)
             due, code, why = self.clients.deadline(connection.client, now)
         elif connection.node is not None:
-            due, code = connection.heard_at + self._timeouts.silence, "silent"
+            due = connection.heard_at + self._timeouts.silence
+            code = "silent"
             why = f"nothing heard for {self._timeouts.silence:.3g} s"
         elif connection.on_message is not None:  # a connected process
-            due, code, why = connection.heard_at + PROCESS_SILENCE, "dropped", "it has stopped sending pings"
+            due = connection.heard_at + PROCESS_SILENCE
+            code = "dropped"
+            why = "it has stopped sending pings"
         else:
-            due, code = connection.deadline, "dropped" if connection.parting else "timeout"
+            due = connection.deadline
+            code = "dropped" if connection.parting else "timeout"
             why = "no answer" if connection.connecting else "the handshake took too long"
         if now >= due:
             self._traffic.fail(connection, code, why)
@@ -574,7 +586,8 @@ class TcpTransport(Transport):
 
     def _admit(self, called: Pair | None, hello: Hello) -> tuple[str, str] | None:
         """Return why an authenticated node is refused, as (code, text), or None if it is accepted."""
-        address, peer = hello.address, called or self._pair_of(hello)
+        address = hello.address
+        peer = called or self._pair_of(hello)
         if self._has_left:
             return "left", f"{self._me.address} has left the cluster: see its log for the reason"
         if peer is None:

@@ -43,7 +43,9 @@ class TokenGate:
         self, traffic: Traffic, patience: float, max_frame_bytes: int, certificate: Certificate | None
     ) -> None:
         """A handshake waits for at most `patience` seconds."""
-        self._traffic, self._patience, self._room = traffic, patience, INCOMPLETE_BYTES + max_frame_bytes
+        self._traffic = traffic
+        self._patience = patience
+        self._room = INCOMPLETE_BYTES + max_frame_bytes
         self._certificate = certificate
         self._making: CallInThread[Certificate] | None = None
         self.waiting: dict[SocketConnection, float] = {}
@@ -59,7 +61,8 @@ class TokenGate:
 
     def check(self, connection: SocketConnection, now: float, verifier_of: Callable[[str], bytes | None]) -> None:
         """Answer or refuse the `Hello` of a token's holder, or add its connection to `waiting`."""
-        session, since = connection.session, self.waiting.pop(connection, now)
+        session = connection.session
+        since = self.waiting.pop(connection, now)
         assert session.peer is not None
         token_id = session.peer.token_id
         if (verifier := verifier_of(token_id)) is None:

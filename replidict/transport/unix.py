@@ -167,9 +167,13 @@ class UnixConnection:
         """`on_message` is called with the body of each received frame. If it raises `WireError`, the connection fails.
         `on_activity` is called each time queued data has been sent, and when the connection has failed, so that the
         owner can react."""
-        self.sock, self._poller, self._on_message, self._on_activity = sock, poller, on_message, on_activity
+        self.sock = sock
+        self._poller = poller
+        self._on_message = on_message
+        self._on_activity = on_activity
         self._fd = sock.fileno()
-        self._buffer, self._reader = nonblocking.Buffer(READ_BYTES), FrameReader(FRAME_MAX)
+        self._buffer = nonblocking.Buffer(READ_BYTES)
+        self._reader = FrameReader(FRAME_MAX)
         self._frames: deque[bytes | memoryview] = deque()
         self.queued = 0
         """The number of bytes that are waiting to be sent."""
@@ -240,7 +244,8 @@ class UnixConnection:
 
     def end(self, why: str) -> None:
         """Mark the connection as dead. `why` is the reason."""
-        self.dead, self.why = True, why
+        self.dead = True
+        self.why = why
 
     def detach(self) -> socket.socket:
         """Stop using the connection, and return its open socket."""

@@ -246,7 +246,8 @@ async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
     """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers,
     even if the process doesn't know that it is large."""
-    d["large"], proposals = bytes(600_000), copy_of(d).proposals
+    d["large"] = bytes(600_000)
+    proposals = copy_of(d).proposals
 
     before = proposals._sequence
     with standing_still(d):

@@ -32,13 +32,16 @@ class Cancelling:
     """Awaits a coroutine, and cancels its task when it waits for the `number`-th time."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], number: int, how: How) -> None:
-        self._coroutine, self._number, self._how = coroutine, number, how
+        self._coroutine = coroutine
+        self._number = number
+        self._how = how
         self.waits = 0
 
     def __await__(self) -> Generator[Any, Any, Any]:
         task = asyncio.current_task()
         assert task is not None
-        steps, error = self._coroutine.__await__(), None
+        steps = self._coroutine.__await__()
+        error = None
         while True:
             try:
                 waited_for = steps.send(None) if error is None else steps.throw(error)
@@ -88,8 +91,10 @@ async def cancel_everywhere(
     async with around():
         await scenario()
     await until(is_clean, "nothing is left")
-    threads, files = threading.active_count(), len(os.listdir("/dev/fd"))
-    number, runs = 1, 0
+    threads = threading.active_count()
+    files = len(os.listdir("/dev/fd"))
+    number = 1
+    runs = 0
     while True:
         runs += 1
         assert runs < 1000, f"it never waited {least} times"
@@ -366,7 +371,8 @@ async def test_a_watch_can_be_read_right_after_a_cancelled_read(d: Dict) -> None
 def test_a_group_ends_together(d: Dict) -> None:
     """If a task of a group fails, the others are cancelled: they release their locks, stop waiting for locks, write
     nothing, and end the work that they ran as leaders."""
-    begun, ended = list[str](), list[str]()
+    begun = list[str]()
+    ended = list[str]()
 
     async def hold(number: int) -> None:
         async with d.aio.lock(f"x{number % 2}"):

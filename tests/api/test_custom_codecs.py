@@ -25,7 +25,8 @@ from tests.support.share import is_free, kill_node, opened, served
 
 class Codec:
     def __init__(self, encode, decode):
-        self.encode, self.decode = encode, decode
+        self.encode = encode
+        self.decode = decode
 
 
 def only_lists(value):

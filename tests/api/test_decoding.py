@@ -35,7 +35,8 @@ class Picky:
         return encode(value)
 
     def decode(self, data: bytes, /) -> Any:
-        before, self.before = self.before, lambda: None
+        before = self.before
+        self.before = lambda: None
         before()
         if (value := decode(data)) == "odd":
             raise self.error

@@ -365,7 +365,8 @@ def test_delete_many_counts_what_it_removes(d: Dict) -> None:
 
 def test_large_results_are_not_kept(d: Dict) -> None:
     """Nodes delete the large results of `pop` and `setdefault`, even if no other write follows."""
-    sessions, large = copy_of(d).machine.sessions, b"v" * 70_000
+    sessions = copy_of(d).machine.sessions
+    large = b"v" * 70_000
     assert d.setdefault("a", large) == d.pop("a") == large
     wait_until(lambda: len(repr(sessions)) < len(large), "they are deleted")
 
@@ -466,7 +467,9 @@ def test_not_hashable(d: Dict) -> None:
 
 def test_views_show_what_is_there_now(d: Dict) -> None:
     """A view shows later changes, as with `dict`. What isn't a pair is not in `items()`, and raises nothing."""
-    keys, values, items = d.keys(), d.values(), d.items()
+    keys = d.keys()
+    values = d.values()
+    items = d.items()
     d["a"] = 1
     assert (list(keys), list(values), list(items)) == (["a"], [1], [("a", 1)])
     assert "a" in keys and 1 in values and ("a", 1) in items
@@ -625,7 +628,8 @@ def test_update_names_the_key(d: Dict, others: dict[Any, Any]) -> None:
 def test_operators_read_one_moment(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Operators read the other dict at one moment, not key by key as `dict(d)` does."""
     with ReplicatedDict[Any, Any](tmp_path / "other") as other:
-        d["a"], other["b"] = 1, 2
+        d["a"] = 1
+        other["b"] = 2
         monkeypatch.setattr(ReplicatedDict, "__getitem__", lambda self, key: pytest.fail("it reads one key"))
         assert d | other == {"a": 1, "b": 2} and {"b": 3} | d == {"b": 3, "a": 1}
         d |= other
@@ -673,7 +677,9 @@ def operations_of(
         return (yield prepared, seconds)
 
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
-    node.prefixes, node.access, node.copies = None, None, lambda key: True
+    node.prefixes = None
+    node.access = None
+    node.copies = lambda key: True
     node.proposals = SimpleNamespace(has_token=False)
     operations = Operations[str, int](node, Keyspace(node, options), ValueCodec(codec, options))
     waiter = SimpleNamespace(copy=node, write=write)
@@ -740,7 +746,10 @@ def test_iteration_sees_one_moment(d: Dict) -> None:
     dict is closed (guarantee: Identical everywhere)."""
     before = {number: [number] for number in range(10)}
     d.update(before)
-    keys, values, items, backwards = iter(d), iter(d.values()), iter(d.items()), reversed(d)
+    keys = iter(d)
+    values = iter(d.values())
+    items = iter(d.items())
+    backwards = reversed(d)
     assert next(keys) == 0
     d.clear()
     d.update({"new": 1})

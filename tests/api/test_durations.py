@@ -13,7 +13,8 @@ import replidict
 from replidict import LockLost, Options, ReplicatedDict, aio, testing
 from tests.support.clusters import emptied
 
-MINUTE, MOMENT = timedelta(minutes=1), timedelta(milliseconds=5)
+MINUTE = timedelta(minutes=1)
+MOMENT = timedelta(milliseconds=5)
 
 
 @pytest.fixture
@@ -120,7 +121,8 @@ class AsCoroutines:
     """The asyncio methods of a dict, except for `versioned`."""
 
     def __init__(self, d):
-        self._aio, self.versioned = d.aio, d.versioned
+        self._aio = d.aio
+        self.versioned = d.versioned
 
     def __getattr__(self, name):
         return getattr(self._aio, name)

@@ -307,7 +307,8 @@ def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
     reads.ahead = True
     reads.release()
     assert released == ["get"]
-    state.last_applied, reads.ahead = 8, False
+    state.last_applied = 8
+    reads.ahead = False
     reads.release()
     assert released == ["get", "barrier"] and not reads.confirmed
 
@@ -357,7 +358,8 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """Granting a lease or taking a lock does not look at unrelated leases."""
-    d, looked_at = nodes[0], set()
+    d = nodes[0]
+    looked_at = set()
 
     def counted(lease: HeldLease, name: str) -> Any:
         # The watchdog looks at all leases regularly, whatever the program does.
@@ -402,7 +404,8 @@ def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
 
 def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
     """A renewal is sent before all writes that are waiting."""
-    node, renewed = copy_of(nodes[1]), list[bool]()
+    node = copy_of(nodes[1])
+    renewed = list[bool]()
 
     def submit() -> None:
         waiting = Write(cmd.EndLeases([0]), 64, lambda: renewed.append(not node.leases._renewing))
@@ -418,7 +421,8 @@ def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
     """At the end of a `with` block, or with `revoke`, all keys of the lease are removed in one change. Then `check`
     raises, and writes with the lease are refused as `NotCommitted`. That includes whole transactions, which are not
     tried again."""
-    d, runs = nodes[0], list[int]()
+    d = nodes[0]
+    runs = list[int]()
     with d.lease() as lease:
         for number in range(5):
             d.set(f"leased {number}", number, lease=lease)

@@ -101,7 +101,8 @@ def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share
 def test_a_callback_may_write_and_wait(alone: Dict) -> None:
     """A callback may write to the dict and block. Meanwhile the node goes on, but later futures are not resolved
     yet."""
-    holding, release = threading.Event(), threading.Event()
+    holding = threading.Event()
+    release = threading.Event()
     written: list[int] = []
 
     def write(future: Future[int]) -> None:
@@ -149,7 +150,8 @@ def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytes
 
 def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
     """If several futures fail for the same reason, each has its own exception object."""
-    begun, go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go_on = threading.Event()
 
     def fail() -> None:
         begun.set()

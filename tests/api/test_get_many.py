@@ -26,7 +26,8 @@ def test_it_returns_the_keys_that_exist(any_dict):
 
 def test_the_values_are_from_one_revision(d, monkeypatch):
     """Both keys are rewritten after each lookup."""
-    keys, find = ["a", (1, "b")], StateMachine.find
+    keys = ["a", (1, "b")]
+    find = StateMachine.find
     d.update(dict.fromkeys(keys, 0))
 
     def find_and_write(machine, key):

@@ -326,7 +326,8 @@ print("closed")
 @contextmanager
 def handled_by(emit: Callable[[logging.LogRecord], None]) -> Iterator[None]:
     """Handle all log records of the package with this function."""
-    logger, handler = logging.getLogger("replidict"), logging.Handler()
+    logger = logging.getLogger("replidict")
+    handler = logging.Handler()
     handler.emit = emit  # type: ignore[assignment, method-assign]
     level = logger.level
     logger.addHandler(handler)
@@ -358,7 +359,8 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
 def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a handler blocks for so long that records are dropped, the log says how many, even if the dict is closed."""
     monkeypatch.setattr(logging_thread, "LINES_MAX", 3)
-    let_go, handled = threading.Event(), list[str]()
+    let_go = threading.Event()
+    handled = list[str]()
 
     def hang(record: logging.LogRecord) -> None:
         assert let_go.wait(TIMEOUT)
@@ -391,7 +393,8 @@ def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
 def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a job ends its thread, for instance with SystemExit, another thread runs the remaining jobs."""
     monkeypatch.setattr(threading, "excepthook", lambda failed: None)
-    let_go, leaving = threading.Event(), []
+    let_go = threading.Event()
+    leaving = []
 
     def leave() -> None:
         leaving.append(threading.current_thread())

@@ -150,7 +150,9 @@ def test_a_job_shows_why_its_transaction_failed(d):
 
 async def waiting_workers(d, kinds):
     """Start a worker for each type, one after the other. Returns their tasks, and the types that have failed."""
-    locks, tasks, failed = copy_of(d).locks, [], []
+    locks = copy_of(d).locks
+    tasks = []
+    failed = []
 
     async def work(kind):
         while True:

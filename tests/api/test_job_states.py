@@ -120,7 +120,9 @@ def test_a_job_that_is_cancelled_before_its_commit_is_not_reported_as_done(d):
 
 def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
     """A body that fails adds nothing, and one that runs three times adds its entries once, after imported ones."""
-    jobs, audit, runs = d.queue("q/"), d.stream("s/"), []
+    jobs = d.queue("q/")
+    audit = d.stream("s/")
+    runs = []
     d["q/0000000000000004"] = "imported"
 
     def place(t, fails):
@@ -157,7 +159,8 @@ def test_a_job_that_no_worker_can_decode_fails(d):
 
 def test_forgetting_the_transaction_is_warned_of(d):
     """The warning shows the right call, at the caller's line. Other threads, and later calls, get none."""
-    jobs, audit = d.queue("q/"), d.stream("s/")
+    jobs = d.queue("q/")
+    audit = d.stream("s/")
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as seen:
         with d.transaction() as t, ThreadPoolExecutor(1) as pool:
             assert (jobs.put(1), audit.append(1), pool.submit(jobs.put, 2).result()) == (1, 1, 2)
@@ -171,7 +174,9 @@ def test_forgetting_the_transaction_is_warned_of(d):
 
 def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     """Each command removes at most a piece. Other keys under the prefix stay, and numbers start at 1 again."""
-    jobs, audit, machine = d.queue("q/"), d.stream("s/"), copy_of(d).machine
+    jobs = d.queue("q/")
+    audit = d.stream("s/")
+    machine = copy_of(d).machine
     d["q/settings"] = 1
     rows = set(machine.system_rows)
     with d.transaction() as t:
@@ -224,7 +229,8 @@ def test_wrong_arguments_are_named(d, wrong):
 @in_a_loop
 async def test_coroutines_have_the_same(d):
     """`get` can run in a task, and calls with a transaction are not awaited."""
-    jobs, audit = d.aio.queue("q/", max_attempts=1), d.aio.stream("s/")
+    jobs = d.aio.queue("q/", max_attempts=1)
+    audit = d.aio.stream("s/")
     cancelled = asyncio.create_task(jobs.get())
     cancelled.cancel()
     waiting = asyncio.create_task(jobs.get())

@@ -167,7 +167,8 @@ def test_after_close_everything_is_a_closed_error(any_dict: Dict) -> None:
     views = d.items(), d.values(), d.keys()
     d.close()
     for name, call in EVERYTHING.items():
-        first, second = raised(call), raised(call)
+        first = raised(call)
+        second = raised(call)
         assert first is not second, name
         assert len(traceback.extract_tb(first.__traceback__)) == len(traceback.extract_tb(second.__traceback__)), name
     for view in views:
@@ -348,7 +349,8 @@ def test_forgotten_collected_by_its_own_thread(open_dict: Opener, caplog: pytest
     """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
     d = open_dict()
     d["a"] = 1
-    node, thread = copy_of(d), runner_of(d)._thread
+    node = copy_of(d)
+    thread = runner_of(d)._thread
     cycle: list[Any] = [d]
     cycle.append(cycle)
     gc.disable()
@@ -573,7 +575,8 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
 
 def test_fork_while_others_write(any_dict: Dict) -> None:
     """If a process forks while its threads are writing, they go on writing, and the child does not hang."""
-    d, stop = any_dict, threading.Event()
+    d = any_dict
+    stop = threading.Event()
     written: list[Any] = []
     expected = repr([ClosedError if isinstance(copy_of(d), RaftNode) else None] * 2)
 
@@ -682,7 +685,8 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
 ) -> None:
     """If the caller of a write has given up, a linearizable read of the same process waits until the write is applied,
     or never will be. Here, the disk hangs after the write was sent."""
-    hangs, goes_on = threading.Event(), threading.Event()
+    hangs = threading.Event()
+    goes_on = threading.Event()
     commit = Store.commit
 
     def hang(store: Store, commit_index: int = 0) -> None:
@@ -815,7 +819,8 @@ def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
 def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls that wait for a majority raise `ClosedError` as soon as `close` is called, even if `close` itself has to
     wait, here for a name lookup that hangs."""
-    hanging, asked = threading.Event(), threading.Event()
+    hanging = threading.Event()
+    asked = threading.Event()
     real = socket.getaddrinfo
 
     def lookup(host: str, port: int, **how: Any) -> Any:

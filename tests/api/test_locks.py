@@ -80,7 +80,8 @@ def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
 def test_two_releases_of_one_grant(d: Dict) -> None:
     """If a lock is released twice, at the same time or one after the other, or by a signal handler at any line of the
     first release, each release succeeds."""
-    point, reached = 0, True
+    point = 0
+    reached = True
     while reached:
         lock = d.lock("report")
         lock.acquire()
@@ -233,7 +234,8 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
 def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
     """Every write with `fence=held`, including a transaction as a whole, is applied while the lock is held. Afterwards
     it is refused with `LockLost`, which is a `NotCommitted`, even if the holder still believes in its lock."""
-    one, two = nodes[0], nodes[1]
+    one = nodes[0]
+    two = nodes[1]
     runs: list[object] = []
 
     def body(t: Transaction[Any, Any]) -> None:
@@ -277,7 +279,8 @@ def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
 def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
     """`break_lock` takes the lock from the holder with this token, and only from that one. The holder's callbacks run
     once, in a thread that may use the dict, and its `with` block ends with `LockLost`."""
-    one, two = nodes[0], nodes[1]
+    one = nodes[0]
+    two = nodes[1]
     called: list[int] = []
     ran = threading.Event()
     with pytest.raises(LockLost, match="break_lock"), one.lock("broken") as held:
@@ -389,7 +392,8 @@ def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.Mon
     threads and for coroutines."""
     for core in (d._core, d.aio._core):
         monkeypatch.setattr(core, "timeout", 0.1)
-    called, leads = threading.Event(), threading.Event()
+    called = threading.Event()
+    leads = threading.Event()
     led: list[Held] = []
 
     def work(held: Held) -> None:

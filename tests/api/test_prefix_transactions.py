@@ -47,7 +47,9 @@ def rng(request):
 
 def fill(d):
     d.clear()
-    d["a/1"], d["a/2"], d["b/1"] = 0, 0, 0
+    d["a/1"] = 0
+    d["a/2"] = 0
+    d["b/1"] = 0
 
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
@@ -116,9 +118,12 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
 
     for _ in range(200):
         items = {key: SimpleNamespace(revision=rng.randrange(99)) for key in [5, *texts(10, 0)]}
-        ranges, expected, counting = [], [], Counting(items)
+        ranges = []
+        expected = []
+        counting = Counting(items)
         for prefix in texts(rng.choice((1, 4)), 0):
-            first, behind = rng.choice(["", *texts(1, 0)]), rng.choice([None, *texts(1, 0)])
+            first = rng.choice(["", *texts(1, 0)])
+            behind = rng.choice([None, *texts(1, 0)])
             keys = [key for key in items if key != 5 and key.startswith(prefix) and key >= first]
             ranges.append(KeyRange(prefix, first, behind))
             expected.append(summary([items[key] for key in keys if behind is None or key < behind]))
@@ -132,7 +137,8 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
     for _ in range(50):
         d.clear()
         d.update(dict.fromkeys(rng.sample(keys, 5), 0))
-        prefix, key = rng.choice(["a/", "a/", ""]), rng.choice(keys)
+        prefix = rng.choice(["a/", "a/", ""])
+        key = rng.choice(keys)
         page = {"after": rng.choice([None, *keys]), "limit": rng.randrange(4), "reverse": rng.random() < 0.5}
         with mock.patch.object(ReadSet, "stale", stale), suppress(TransactionConflict), d.transaction() as t:
             before = t.scan(prefix, **page)
@@ -187,7 +193,8 @@ def test_a_scan_with_a_lone_surrogate_commits(d, page):
 def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict):
     """The keys change meanwhile. Once the index is complete, a commit no longer looks at all keys."""
     d = replidict_dict
-    rng, machine = random.Random(0), copy_of(d).machine
+    rng = random.Random(0)
+    machine = copy_of(d).machine
     d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
 
     def commit():

@@ -48,7 +48,8 @@ def codec() -> Json:
 @pytest.fixture(scope="module", params=KINDS)
 def cluster(codec: Json, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dicts]:
     """Three dicts of one kind, each with a node of its own."""
-    root, kind = tmp_path_factory.mktemp("codecs"), request.param
+    root = tmp_path_factory.mktemp("codecs")
+    kind = request.param
     arguments = {"codec": codec, "options": QUICK, "timeout": 60}
     with clusters.cluster(root, **arguments) as dicts, ExitStack() as stack:
         if kind != "own":
@@ -102,7 +103,8 @@ def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
     """Each node decides with everything that was acknowledged on any node before the call, even if it then changes
     nothing."""
     for n in range(60):
-        there, here = cluster[n % 3], cluster[(n + 1) % 3]
+        there = cluster[n % 3]
+        here = cluster[(n + 1) % 3]
         there["k"] = n
         assert here.compare_and_set("k", n, "text")
         with pytest.raises(TypeError, match="unchanged"):
@@ -187,7 +189,9 @@ def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> D
 def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the value keeps changing, the call fails when its timeout has passed, and says that it changed nothing."""
     d = cluster[0]
-    d["n"], clock, caller = 0, copy_of(d).clock, threading.get_ident()
+    d["n"] = 0
+    clock = copy_of(d).clock
+    caller = threading.get_ident()
 
     def disturbed(data: bytes) -> Any:
         """Write to the key whenever it is read, until the timeout has passed."""

@@ -133,7 +133,8 @@ async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeyp
             job.done(t)
 
     await jobs.put("x")
-    task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
+    task = asyncio.create_task(work())
+    loop = asyncio.get_running_loop()
     monkeypatch.setattr(
         copy_of(d).proposals,
         "intercept",
@@ -169,7 +170,8 @@ def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
 def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the cluster has already given the job to another worker, `give_back` raises `LeaseLost`, and so does every
     later call."""
-    job, write = jobs.get(), Waiter.write
+    job = jobs.get()
+    write = Waiter.write
 
     def write_too_late(waiter: Waiter, *arguments: Any) -> Any:
         yield from write(waiter, Prepared(cmd.EndLeases([job._request.lease.id]), 16), 60)
@@ -193,7 +195,9 @@ def test_the_end_of_a_job_can_be_repeated(
     """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
     The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
     after the second call has begun."""
-    job, write, unanswered = jobs.get(), Waiter.write, list[Any]()
+    job = jobs.get()
+    write = Waiter.write
+    unanswered = list[Any]()
 
     def write_without_answer(waiter: Waiter, *arguments: Any) -> None:
         unanswered.append(arguments)
@@ -226,7 +230,9 @@ def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], mo
 
 def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
     """If a worker's timeout expires just when it gets a job, that does not count as an attempt."""
-    jobs, seen, over = d.queue("jobs/"), list[int](), threading.Event()
+    jobs = d.queue("jobs/")
+    seen = list[int]()
+    over = threading.Event()
 
     def work() -> None:
         while not over.is_set():
@@ -281,7 +287,8 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
     d: Dict, monkeypatch: pytest.MonkeyPatch, use: str
 ) -> None:
     """Jobs may be imported right before the first command of a worker, or of a program that adds a job."""
-    jobs, proposals = d.queue("jobs/"), copy_of(d).proposals
+    jobs = d.queue("jobs/")
+    proposals = copy_of(d).proposals
     submit = proposals.submit
 
     def submit_after_import(write: Any, **options: Any) -> None:
@@ -355,7 +362,9 @@ def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
 @pytest.mark.needs_copy("it stops the copy in the middle of a log entry")
 def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
-    stream, woken, taken = d.stream("s/"), threading.Event(), list[Any]()
+    stream = d.stream("s/")
+    woken = threading.Event()
+    taken = list[Any]()
     reader = streams.EntryReader(d._core, stream._prefix, None, woken.set)
     find = Waiters.find
 
@@ -472,7 +481,8 @@ def test_numbers_that_an_import_skips_are_not_missed(d: Dict) -> None:
 
 def test_entries_that_are_imported_later(d: Dict) -> None:
     """Workers and followers that are already there get what is imported later."""
-    jobs, audit = d.queue("q/"), d.stream("s/")
+    jobs = d.queue("q/")
+    audit = d.stream("s/")
     with pytest.raises(queue.Empty):
         jobs.get(timeout=0.1)
     assert audit.append("first") == 1
@@ -492,7 +502,8 @@ def test_entries_that_are_imported_later(d: Dict) -> None:
 async def test_coroutines_have_the_same(d: Dict) -> None:
     """Queues, streams and `job.done` in transactions work for coroutines, too. A cancelled `get` takes no job."""
     a = d.aio
-    jobs, stream = a.queue("jobs/"), a.stream("s/", keep=10)
+    jobs = a.queue("jobs/")
+    stream = a.stream("s/", keep=10)
     waiting = asyncio.ensure_future(jobs.get())
     await asyncio.sleep(0)
     waiting.cancel()

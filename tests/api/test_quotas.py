@@ -107,7 +107,8 @@ def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
     """Also within a batch, while a quota is draining, and when the replay keeps its values in a file."""
     monkeypatch.setattr("replidict.machine.size.eviction.PIECE", 2)
     monkeypatch.setattr("replidict.archive.value_file.MEMORY_BYTES", 0)
-    content, states = {}, {}
+    content = {}
+    states = {}
     with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
         d.set_quota("c/", 20_000, evict=True)
         wait_until(lambda: d.status().archive_lag == 0, "the archive has begun")
@@ -190,7 +191,8 @@ def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, si
         d.set_quota("c/", 2000, evict=True)
         d.set_quota("c/in/", 100_000)
         d.update({f"c/in/{n}": PAGE for n in range(9)})
-        revision, before = d.revision, d.quotas()
+        revision = d.revision
+        before = d.quotas()
         d.set_quota("c/in/", size, evict=True)
         wait_until(lambda: len(d) == 1, "the keys are evicted")
     ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", at=revision + pieces)

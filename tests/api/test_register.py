@@ -129,7 +129,8 @@ def test_a_refused_value_is_forgotten(d):
         if not isinstance(write.operation, cmd.Expiring) or len(refusals) == 2:
             return False
         refusals.append(write)
-        write.error, write.answered = DiskFull("the disk is full"), True
+        write.error = DiskFull("the disk is full")
+        write.answered = True
         write.done()
         return True
 

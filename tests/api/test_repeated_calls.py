@@ -72,7 +72,8 @@ BOUNDED = (
 def census(roots):
     """Count the items of all containers that the roots and the package's modules lead to, by the owner's class."""
     modules = {title: vars(module) for title, module in sys.modules.copy().items() if type(module) is ModuleType}
-    found, seen = Counter(), {*map(id, modules.values())}
+    found = Counter()
+    seen = {*map(id, modules.values())}
     del modules["replidict.storage.schema"]  # it caches a statement for each number of rows, up to a limit
     todo = [("", root) for root in roots]
     todo += [(title, each) for title in modules if OWN.match(title) for each in [*modules[title].values()]]
@@ -193,7 +194,8 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
     with cluster(tmp_path, 2, options=SMALL, timeout=60) as (node, other), ExitStack() as stack:
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path / "n0", kind, timeout=60)())
         d.queue("a/jobs/").put(1)
-        registration, lost = d.register("a/registered", 0, ttl=600), d.lock("a/lost", ttl=600)
+        registration = d.register("a/registered", 0, ttl=600)
+        lost = d.lock("a/lost", ttl=600)
         lost.acquire()
         held = lost.held
         other.close()

@@ -37,7 +37,8 @@ def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
         users.delete_many(["gone", "was leased"])
         users.update(changed=20, new=5)
         users.set_many({"taken": 30, "leased": 6}, lease=lease)
-        d["other"], revision = 7, d.revision + 1
+        d["other"] = 7
+        revision = d.revision + 1
         assert users.revert(past, dry_run=True) == Reverted(1, 1, 1) and d.revision == revision
         assert users.revert(past) == Reverted(added=1, changed=1, deleted=1)
         assert dict(users) == {"same": 0, "gone": 1, "changed": 2, "taken": 30, "leased": 6} and d["other"] == 7
@@ -54,7 +55,8 @@ def test_keys_get_their_deadlines_back(d, now, monkeypatch):
     before = d.revision
     d.delete_many(["short", "long", "permanent"])
     d.expire("got a ttl", 600)
-    past, real = now(before), time.time
+    past = now(before)
+    real = time.time
     with monkeypatch.context() as patch:
         patch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: real() + 1000))
         assert d.revert(past) == (2, 1, 0)
@@ -63,14 +65,16 @@ def test_keys_get_their_deadlines_back(d, now, monkeypatch):
 
 def test_jobs_and_streams_come_back(d, now):
     """Jobs keep their priority, delay and state, even if the queue was destroyed."""
-    jobs, events = d.queue("jobs/"), d.stream("events/")
+    jobs = d.queue("jobs/")
+    events = d.stream("events/")
     jobs.put("fails")
     jobs.get().fail("broken")
     jobs.put("second", priority=2)
     jobs.put("first", priority=1, unique="name")
     jobs.put("delayed", delay=600)
     events.append("one")
-    past, counts = now(), jobs.counts()
+    past = now()
+    counts = jobs.counts()
     jobs.destroy()
     d.clear()
     assert d.revert(past) == (5, 0, 0)
@@ -138,7 +142,8 @@ def test_a_deadline_that_was_moved_is_reverted(d, now):
 def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
     """Here, reading the present keys takes ten minutes by both clocks. An earlier revert has set the deadline."""
     d.set("same", 1, ttl=3600)
-    plan, passed = reverting(core_of(d), now()), []
+    plan = reverting(core_of(d), now())
+    passed = []
     d.expire("same", 3601)
     monkeypatch.setattr("replidict.operations.revert.SLACK_MS", 120_000)
     past_now = plan._past_now
@@ -162,7 +167,8 @@ def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatc
     with d.lease(600) as lease:
         d.set("leased", 1, lease=lease)
         d.set_many({"expired": 2, "renewed": 3}, ttl=600)
-        past, real = now(), time.time
+        past = now()
+        real = time.time
         d.update(leased="garbage", expired="garbage")
     d.expire("renewed", 3600)
     with monkeypatch.context() as patch:
@@ -187,7 +193,10 @@ def test_a_cancelled_revert_stops(d, now, monkeypatch):
     """It finishes the command that is under way, and sends no other."""
     monkeypatch.setattr("replidict.operations.revert.KEYS_AT_ONCE", 1)
     d.update(a=1, b=2, c=3)
-    past, began, cancelled, write = now(), threading.Event(), threading.Event(), Reverting._write_part
+    past = now()
+    began = threading.Event()
+    cancelled = threading.Event()
+    write = Reverting._write_part
     d.clear()
 
     def slow(*arguments):
@@ -214,7 +223,8 @@ def test_reading_a_snapshot_shows_progress(d, tmp_path, monkeypatch, task):
     """With many keys, that is most of the work."""
     monkeypatch.setattr("replidict.runtime.progress.REPORT_EVERY", 2)
     d.set_many(dict.fromkeys(range(10)))
-    backup, shown = tmp_path / "backup", []
+    backup = tmp_path / "backup"
+    shown = []
     d.backup(backup)
     if task == "restore":
         restoring.restore(backup, tmp_path / "new", NO_NETWORK, None, DEFAULT_CODEC, shown.append)
@@ -234,7 +244,8 @@ def test_a_time_before_a_backup_is_not_blamed_on_the_feature_level(d, tmp_path):
 def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
     """No answer has all of them, and keys that are not strings are compared too."""
     d.update({f"k{number}": bytes(1000) for number in range(2500)} | {1: "one", (2,): "two"})
-    past, sizes = now(), []
+    past = now()
+    sizes = []
     d.update({"k0": 0, "k999": 0, 1: 0, b"new": 0})
     del d["k2000"], d[2,]
 

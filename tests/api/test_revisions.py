@@ -49,7 +49,8 @@ def test_set_if_takes_a_lease_and_a_fence(d):
 
 def test_delete_with_a_revision(d):
     """A key that was written again stays, even if it has the same value."""
-    first, second = d.set("k", "a"), d.set("k", "a")
+    first = d.set("k", "a")
+    second = d.set("k", "a")
     assert d.delete("k", revision=first) is False and d.delete("k", revision=0) is False and "k" in d
     assert d.delete("k", revision=second) is True and "k" not in d
     assert d.delete("k", revision=second) is False
@@ -76,7 +77,8 @@ def test_an_invalid_revision_is_refused(d, wrong):
 
 def test_a_versioned_scan(d):
     """Each value comes with its revision and its ttl, page by page."""
-    a, b = d.set("p/a", 1), d.set("p/b", 2, ttl=900)
+    a = d.set("p/a", 1)
+    b = d.set("p/b", 2, ttl=900)
     d["q"] = 3
     found = d.scan("p/", versioned=True)
     assert found == [("p/a", (1, a)), ("p/b", (2, b))]

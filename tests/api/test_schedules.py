@@ -42,7 +42,8 @@ def wait_for_jobs(d, *expected):
 
 def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
     """Two open schedules put a time once. A later one makes up for the latest missed time, unless it was removed."""
-    d, jobs = any_dict, any_dict.queue("q/")
+    d = any_dict
+    jobs = any_dict.queue("q/")
     with tick(d) as schedule, tick(d):
         assert (schedule.next_run, list(d), len(jobs)) == (START + MINUTE, ["q/.schedules/tick"], 0)
         clock.minute = 1
@@ -62,7 +63,8 @@ def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
 
 def test_with_asyncio(any_dict, clock):
     """The value's function may be a coroutine function, which `close` cancels. Another cancellation is an error."""
-    waiting, errors = asyncio.Event(), [asyncio.CancelledError, SystemExit]
+    waiting = asyncio.Event()
+    errors = [asyncio.CancelledError, SystemExit]
 
     async def value(due):
         if errors:
@@ -88,7 +90,8 @@ def test_with_asyncio(any_dict, clock):
 
 def test_a_unique_schedule_skips_times_while_its_job_is_unfinished(any_dict, clock):
     """Its jobs have its priority."""
-    d, jobs = any_dict, any_dict.queue("q/")
+    d = any_dict
+    jobs = any_dict.queue("q/")
     with jobs.schedule("tick", minute_of, every=60, priority=-3, unique=True):
         clock.minute = 1
         with jobs.get():
@@ -133,7 +136,8 @@ class Mail:
 
 def test_a_typed_view_leaves_out_the_records(any_dict):
     """A key of the program is listed even if its name looks like that of a record."""
-    view, own = any_dict.sub("app/", type=Mail), {"z.schedules/own": Mail("now")}
+    view = any_dict.sub("app/", type=Mail)
+    own = {"z.schedules/own": Mail("now")}
     with view.watch() as watch:
         tick(view, Mail("all")).close()
         view.update(own)
@@ -288,7 +292,8 @@ def test_a_malformed_record_is_replaced(d, clock, damage):
 
 def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):
     """The job is put as soon as there is room."""
-    value, options = "x" * 100_000, replace(QUICK, max_dict_bytes=2**20)
+    value = "x" * 100_000
+    options = replace(QUICK, max_dict_bytes=2**20)
     with ReplicatedDict(tmp_path, options=options, timeout=60) as d, tick(d, value):
         with pytest.raises(DictFull):
             for number in range(100):

@@ -40,7 +40,8 @@ def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) ->
     whole.clear()
     others = {"u": 0, "u0": 0, 5: 0}
     whole.update(others)
-    under, model = whole.sub("u/"), Model()
+    under = whole.sub("u/")
+    model = Model()
     for call in calls:
         assert outcome(under, *call) == outcome(model, *call), call
         assert list(under.items()) == list(model.items())

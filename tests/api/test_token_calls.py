@@ -17,7 +17,8 @@ from tests.support.clusters import QUICK, STEADY, free_addresses, wait_until
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
-WRITES, READS = "write", "read"
+WRITES = "write"
+READS = "read"
 
 
 async def done(value: Any) -> Any:

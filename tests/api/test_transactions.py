@@ -69,7 +69,8 @@ def test_all_writes_are_one_revision(d: Dict) -> None:
     `revision`."""
     before = d.revision
     with d.transaction() as t:
-        t["a"], t["c"] = t["b"], 3
+        t["a"] = t["b"]
+        t["c"] = 3
         del t["b"]
         assert d.snapshot() == {"a": 1, "b": 2}
         with pytest.raises(ReplidictError, match="not been applied yet"):
@@ -254,7 +255,8 @@ def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
     with Cluster(3, timeout=60) as cluster:
         leader = cluster.leader()
         assert leader is not None
-        behind, others = (leader + 1) % 3, {leader, (leader + 2) % 3}
+        behind = (leader + 1) % 3
+        others = {leader, (leader + 2) % 3}
         ran = threading.Event()
 
         def call(body: Callable[[T], Any], timeout: float = 60) -> Any:
@@ -325,7 +327,8 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the function uses up the time after a conflict, the error reports the conflict, not a missing majority."""
-    node, runs = copy_of(d), list[int]()
+    node = copy_of(d)
+    runs = list[int]()
     clock = node.clock
     monkeypatch.setattr(node, "clock", lambda: clock() + (3600 if len(runs) > 1 else 0))
 
@@ -389,7 +392,8 @@ def test_after_the_end_it_is_refused(d: Dict) -> None:
 # -- like a dict -----------------------------------------------------------------------------------------------------
 
 
-_keys, _values = st.sampled_from(["a", "b", "c", 1, True, 1.0]), st.integers(0, 9)
+_keys = st.sampled_from(["a", "b", "c", 1, True, 1.0])
+_values = st.integers(0, 9)
 
 
 @pytest.fixture(scope="module")
@@ -483,7 +487,8 @@ def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
 def test_scan_backwards(d: Dict) -> None:
     """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written."""
     d.update({"a": 1, "user/1": 2, "user/2": 3, "user/20": 4, "v": 5, 6: 7, "user/\U0010ffff": 8})
-    prefixes, ends = ("", "u", "user/", "user/\U0010ffff"), (None, "a", "user/2", "z")
+    prefixes = ("", "u", "user/", "user/\U0010ffff")
+    ends = (None, "a", "user/2", "z")
     with d.transaction() as t:
         t["user/15"] = 9
         readers: list[Any] = [d, t]
@@ -575,14 +580,16 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
         assert begun.wait(60)
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
 
-    begun, waiters = threading.Event(), list[int]()
+    begun = threading.Event()
+    waiters = list[int]()
     in_threads(hold, follow, follow, follow)
     assert (waiters, d["a"]) == ([1], 3)
 
 
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     """A transaction waits for at most half of its time for a slower one, or for a process that has died."""
-    over, runs = threading.Event(), list[int]()
+    over = threading.Event()
+    runs = list[int]()
 
     def stay(t: T) -> None:
         runs.append(t["a"])

@@ -207,7 +207,8 @@ def test_closing_the_dict_ends_watches(tmp_path: Path) -> None:
     """If the dict is closed, iteration and `next` raise `ClosedError`, even if they are waiting, and no new watch can
     be opened."""
     d: Dict = ReplicatedDict(tmp_path / "d")
-    watch, other = d.watch(), d.watch("k")
+    watch = d.watch()
+    other = d.watch("k")
     with ThreadPoolExecutor(2) as pool:
         reading: list[Future[Any]] = [pool.submit(watch.next), pool.submit(lambda: list(other))]
         wait(reading, 0.05)  # until both are waiting

@@ -38,7 +38,8 @@ def start(request):
 
     @contextmanager
     def in_tasks(d, handler, queue=(), **arguments):
-        started, over = SimpleQueue(), threading.Event()
+        started = SimpleQueue()
+        over = threading.Event()
 
         async def work():
             jobs = d.aio.queue("jobs/", **dict(queue))
@@ -80,7 +81,9 @@ def until_waiting(d, count=1):
 
 def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog):
     """A job is removed if its handler returns, and retried after the backoff if it raises. Errors are logged."""
-    d, seen, rests = dict_of_module.sub(f"{request.node.name}/"), [], []
+    d = dict_of_module.sub(f"{request.node.name}/")
+    seen = []
+    rests = []
 
     def handle(job):
         seen.append(1 / job.value)
@@ -168,7 +171,8 @@ def test_they_also_share_an_entry_if_the_handler_finishes_its_job(d, finish):
 
 
 def test_a_handler_that_runs_on_after_done_does_not_keep_the_next_job(d, start):
-    stored, go_on = threading.Event(), threading.Event()
+    stored = threading.Event()
+    go_on = threading.Event()
     put(d, 1, 2)
     with start(d, lambda job: (store_result(d, job), stored.set(), go_on.wait(600)), {"max_attempts": 1}):
         try:
@@ -248,7 +252,8 @@ def test_stop_waits_for_running_jobs_and_takes_no_more(d, start):
 
 
 def test_after_the_grace_a_job_is_given_back_without_an_attempt(dict_of_module, start, request):
-    d, running = dict_of_module.sub(f"{request.node.name}/"), SimpleQueue()
+    d = dict_of_module.sub(f"{request.node.name}/")
+    running = SimpleQueue()
     put(d, 1)
     with start(d, lambda job: (running.put(job), job.lost.wait(60)), {"max_attempts": 1}, grace=0.01, concurrency=2):
         job = running.get(timeout=60)
@@ -257,7 +262,8 @@ def test_after_the_grace_a_job_is_given_back_without_an_attempt(dict_of_module, 
 
 def test_a_job_that_is_taken_as_the_stop_comes_is_not_run(d):
     """The request for the second job is on its way when the worker is stopped."""
-    seen, go_on = [], threading.Event()
+    seen = []
+    go_on = threading.Event()
     put(d, 1, 2)
     with d.queue("jobs/", max_attempts=1).worker(lambda job: (seen.append(job.value), go_on.wait(60))) as worker:
         wait_until(lambda: seen, "the first job runs")
@@ -277,7 +283,8 @@ def test_a_handler_may_stop_its_worker(d):
 
 @in_a_loop
 async def test_cancelling_work_stops_it_and_cancelling_again_cancels_the_handlers(d):
-    running, cleaned = [], []
+    running = []
+    cleaned = []
 
     async def handle(job):
         running.append(job)
@@ -342,7 +349,8 @@ async def test_cancellations_within_a_handler_only_concern_its_job(d):
 @in_a_loop
 async def test_each_job_has_a_task_of_its_own(d):
     """A handler that cancels its task doesn't stop the worker, and its context variables don't reach the next job."""
-    user, seen = ContextVar("user", default=None), []
+    user = ContextVar("user", default=None)
+    seen = []
 
     async def handle(job):
         seen.append(user.get())
@@ -428,7 +436,8 @@ def test_an_awaitable_for_one_kind_of_job_only_fails_that_job(d):
 
 
 def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
-    user, seen = ContextVar("user", default=None), []
+    user = ContextVar("user", default=None)
+    seen = []
     put(d, "ann", "bob")
     with d.queue("jobs/").worker(lambda job: (seen.append(user.get()), user.set(job.value))):
         until_done(d)
@@ -439,7 +448,8 @@ def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
 @in_a_loop
 async def test_the_time_limit_cancels_a_task(when):
     """The worker needs no word from the cluster for that."""
-    begun, cancelled = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def handle(job):
         if when == "done":
@@ -503,7 +513,8 @@ def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d, monkeypatch):
         os.kill(os.getpid(), signal.SIGINT)
         job.lost.wait(60)
 
-    before, jobs = handlers(), d.queue("jobs/")
+    before = handlers()
+    jobs = d.queue("jobs/")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
         jobs.work(handle, concurrency=2, grace=600)
@@ -705,7 +716,9 @@ def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
 
 def test_a_job_that_was_requested_during_an_outage_keeps_its_attempts(d, start, monkeypatch):
     """The lease is granted a minute after it was requested, so it is already overdue when the job arrives."""
-    leases, late, seen = copy_of(d).leases, iter([60]), []
+    leases = copy_of(d).leases
+    late = iter([60])
+    seen = []
     acknowledged = leases.acknowledged
     monkeypatch.setattr(leases, "acknowledged", lambda lease, sent: acknowledged(lease, sent - next(late, 0)))
     put(d, 1)
@@ -735,7 +748,8 @@ def test_a_worker_outlasts_a_lost_lease(start, caplog):
 def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
     """The write that creates the queue fails. The log has one line for that, and for the start, recovery and stop."""
     caplog.set_level("INFO", "replidict.api.workers")
-    proposals, refused = copy_of(d).proposals, []
+    proposals = copy_of(d).proposals
+    refused = []
 
     def refuse(write):
         refused.append(write)

@@ -73,7 +73,8 @@ class Model:
                 d.expire(key, 0.001)
                 wait_until(lambda: runner_of(d).node.machine.settled > revision, "the key expires")
             case 10:  # several revisions in one log entry
-                state, keys = dict(d), self.random.sample(KEYS, 3)
+                state = dict(d)
+                keys = self.random.sample(KEYS, 3)
                 with standing_still(d):
                     futures = [d.submit(each, value) for each in keys]
                 for each, future in zip(keys, futures, strict=True):
@@ -84,7 +85,9 @@ class Model:
         yield
 
     def check(self, location):
-        archive, first, last = Archive(location), min(self.states), max(self.states)
+        archive = Archive(location)
+        first = min(self.states)
+        last = max(self.states)
         assert sorted(self.states) == list(range(first, last + 1))
         for revision, pairs in self.states.items():
             past = archive.at(revision)
@@ -112,7 +115,8 @@ def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
     """The history of a directory from 0.4.0 begins when it is first opened. Its backups continue, too."""
     with tarfile.open(OLD / "killed.tar.gz") as tar:
         extract(tar, tmp_path)
-    path, model = tmp_path / "killed", None
+    path = tmp_path / "killed"
+    model = None
     for round_ in range(3):
         with ReplicatedDict(path, options=Options(durability="process", snapshot_retain=9)) as d:
             model = model or Model(d, 1)
@@ -140,7 +144,8 @@ def test_a_running_node_shows_what_it_has_acknowledged_and_nothing_uncommitted()
     """The leader has the write on its disk, but no majority has."""
     with Cluster(3, options=WITH_HISTORY) as nodes:
         leader = nodes[nodes.leader()]
-        archive, log = Archive(runner_of(leader).path), runner_of(leader).node.store.log
+        archive = Archive(runner_of(leader).path)
+        log = runner_of(leader).node.store.log
         for number in range(5):
             leader["k"] = number
             assert archive.at()["k"] == number
@@ -230,7 +235,8 @@ def test_a_missing_segment_is_named(path):
 
 def test_a_damaged_file_is_named(path):
     """The error also says what can be read."""
-    segment, (snapshot,) = segments(path)[1], path.glob("snapshots/*")
+    segment = segments(path)[1]
+    (snapshot,) = path.glob("snapshots/*")
     segment.write_bytes(segment.read_bytes()[:-1])
     with pytest.raises(StorageError, match=f"{segment.name}: damaged.* up to revision .* from revision 40 on"):
         Archive(path).at(39)
@@ -276,7 +282,8 @@ def test_a_custom_codec(tmp_path):
     """Values are decoded with the archive's codec."""
 
     class Pickled:
-        encode, decode = staticmethod(pickle.dumps), staticmethod(pickle.loads)
+        encode = staticmethod(pickle.dumps)
+        decode = staticmethod(pickle.loads)
 
     with ReplicatedDict(tmp_path, codec=Pickled(), options=QUICK) as d:
         d["k"] = range(3)

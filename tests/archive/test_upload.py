@@ -28,7 +28,9 @@ class Memory:
 
     def __init__(self, shared=None, prefix=""):
         self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None, times={}, now=None)
-        self.files, self.requests, self._prefix = self.shared.files, self.shared.requests, prefix
+        self.files = self.shared.files
+        self.requests = self.shared.requests
+        self._prefix = prefix
 
     def __str__(self):
         return f"memory/{self._prefix}".rstrip("/")
@@ -78,10 +80,14 @@ class Node:
     restore_advice = "replidict restore memory"
 
     def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
-        self.identity, self.cluster_id, self.revision = identity, cluster_id, revision
-        self.log, self.terms = list(log), {}
+        self.identity = identity
+        self.cluster_id = cluster_id
+        self.revision = revision
+        self.log = list(log)
+        self.terms = {}
         self.oldest = self.behind = 0
-        self.time, self.has_room = 1.8e9, True
+        self.time = 1.8e9
+        self.has_room = True
 
     def write(self, count=1, seconds=10):
         for _ in range(count):
@@ -155,7 +161,8 @@ def node():
 
 def test_uploaders_continue_each_other_and_may_overlap(archive, node):
     """Two members that both believe it is their turn leave a complete archive, and a third continues it."""
-    one, other = node.uploader(archive), node.uploader(archive)
+    one = node.uploader(archive)
+    other = node.uploader(archive)
     for uploader in [one, other, other, one, other]:
         uploader.upload(node.write(3))
     before = archive.requests["write"]
@@ -167,9 +174,11 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
 def test_any_request_may_fail():
     """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
     for fails_at in count(1):
-        archive, node = Memory(), Node()
+        archive = Memory()
+        node = Node()
         archive.shared.fails_at = fails_at
-        uploader, failures = node.uploader(archive, archive_retain=40), 0
+        uploader = node.uploader(archive, archive_retain=40)
+        failures = 0
         for _ in range(14):
             try:
                 uploader.upload(node.write(2))
@@ -215,7 +224,8 @@ def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
     for seconds in (HOUR, HOUR, 1, 1):
         uploader.upload(node.write(seconds=seconds))
     [part] = archive.folders()
-    archive.files[f"{part}/.abandoned.part"], writes = b"", archive.requests["write"]
+    archive.files[f"{part}/.abandoned.part"] = b""
+    writes = archive.requests["write"]
     node.time += 1000 * HOUR
     uploader.tidy()
     assert (restorable(archive, node), len(archive.files), archive.requests["write"]) == ([2, 3, 4], 3, writes)
@@ -245,10 +255,13 @@ def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monk
 
 def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, monkeypatch):
     """Here, a snapshot takes ten seconds to make."""
-    node.revision, make, began = 10**15, node.snapshot, node.time
+    node.revision = 10**15
+    make = node.snapshot
+    began = node.time
     monkeypatch.setattr(upload, "clock", lambda: node.time)
     monkeypatch.setattr(node, "snapshot", lambda: node.write(seconds=10) and make())
-    uploader, archive.shared.fails_at = node.uploader(archive), 2
+    uploader = node.uploader(archive)
+    archive.shared.fails_at = 2
     for error in (OSError, ReplidictError):
         with pytest.raises(error):
             uploader.upload(1)
@@ -279,7 +292,8 @@ def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archi
         stranger.uploader(archive).upload(stranger.write(5))
     assert archive.files == before
 
-    restored, elsewhere = Node(node.identity, "2" * 32, node.log, revision=10**15), Memory()
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    elsewhere = Memory()
     for place in (archive, elsewhere):
         uploader = restored.uploader(place, archive_retain=1)
         uploader.upload(restored.write())
@@ -316,7 +330,8 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
 
 def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
     node.uploader(archive).upload(node.write(2))
-    mounted, stranger = dict(archive.files), Node("0" * 32)
+    mounted = dict(archive.files)
+    stranger = Node("0" * 32)
     archive.files.clear()
     uploader = stranger.uploader(archive)
     uploader.upload(stranger.write())
@@ -350,7 +365,8 @@ def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_si
 @pytest.mark.parametrize(("damaged", "length"), [*product(range(3), [0, 30]), (0, 4096)])
 def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
     """It may be the snapshot or a segment. Until it is replaced, the archive doesn't count as up to date."""
-    node.revision, uploader = 10**15, node.uploader(archive)
+    node.revision = 10**15
+    uploader = node.uploader(archive)
     for _ in range(3):
         uploader.upload(node.write())
     name = sorted(archive.files)[damaged]

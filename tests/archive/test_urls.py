@@ -57,7 +57,8 @@ def sftp(tmp_path, monkeypatch):
 def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
     """A reader sees at once what another has written or removed."""
     location = form.format(folder=(tmp_path / "archive").as_posix(), name=uuid.uuid4().hex, sftp=sftp[0])
-    writer, reader = place_at(location), place_at(location)
+    writer = place_at(location)
+    reader = place_at(location)
     assert (reader.names(), reader.folders()) == ([], [])
     (tmp_path / "file").write_bytes(b"copied")
     writer.sub("part").write("a", b"written")

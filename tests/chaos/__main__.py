@@ -86,7 +86,8 @@ def main() -> int:
             one.add_argument(flag, type=type(default), default=default, help=meaning)
         one.add_argument("--json", type=Path, default=None, help="write the summary to this file, too")
     options = vars(parser.parse_args())
-    name, file = options.pop("name"), options.pop("json")
+    name = options.pop("name")
+    file = options.pop("json")
     print(f"{name}: {options}", flush=True)
     with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory:
         found = import_module(f"tests.chaos.{name}").run(Path(directory), **options)

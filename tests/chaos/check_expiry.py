@@ -114,7 +114,8 @@ def check_leases(
     wrong = []
     living_lost = set(lost)
     for each in leases:
-        went, died = gone.get(each.key), each.died
+        went = gone.get(each.key)
+        died = each.died
         if each.key in living_lost:
             wrong.append(f"the lease of {each.key} is lost, says its holder")
         if died is None or (went is not None and went < died):

@@ -77,7 +77,8 @@ def check_holders(holds: Iterable[Hold]) -> list[str]:
 def check_fences(writes: Mapping[int, tuple[str, int]]) -> list[str]:
     """Check that no fenced write follows one with a larger token. `writes` has the lock's name and the token by
     revision."""
-    wrong, largest = [], dict[str, int]()
+    wrong = []
+    largest = dict[str, int]()
     for revision in sorted(writes):
         name, token = writes[revision]
         if token < largest.get(name, 0):
@@ -128,7 +129,8 @@ class Succession:
     def after_death(self, deaths: Mapping[int, float], ttl: float) -> tuple[list[float], list[str]]:
         """Return the seconds from each holder's death until the next holder had the lock, and a message for each time
         that this took too long although a process was waiting."""
-        took, wrong = [], []
+        took = []
+        wrong = []
         for hold, then in self._next():
             died = deaths.get(hold.pid)
             if died is None or hold.released is not None or (hold.sure_until or 0.0) < died - 1.0:

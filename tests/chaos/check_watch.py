@@ -112,7 +112,8 @@ def fold(state: State, events: Events, what: str) -> list[str]:
 def check_feed(feed: Feed, truth: Truth) -> list[str]:
     """Check that a watch delivered each change of its keys once, complete and in order, and nothing else."""
     wrong: list[str] = []
-    last, state = feed.after, None if feed.after != 0 else dict[str, Any]()
+    last = feed.after
+    state = None if feed.after != 0 else dict[str, Any]()
     wanted = sorted(revision for revision, events in truth.log.items() if feed.keys(events))
     at = 0
     for revision, kind, events in [*feed.changes, (feed.until, "the end", [])]:

@@ -81,7 +81,9 @@ class Node:
     """A member in a network namespace of its own."""
 
     def __init__(self, root: Path, number: int) -> None:
-        self._name, self._host, self._root = f"n{number}", HOSTS[number], root
+        self._name = f"n{number}"
+        self._host = HOSTS[number]
+        self._root = root
         self.address = ADDRESSES[number]
         ip(f"netns add {self._name}")
         ip(f"link add {self._name} type veth peer name eth0 netns {self._name}")
@@ -173,7 +175,9 @@ def _inside(root: Path, seconds: float, seed: int, plan: Sequence[Sequence[str]]
     assert {client.receive() for client in clients} == {"connected"}
     for client in clients:
         client.send("begin")
-    rng, account, moves = random.Random(seed), Account(), defaultdict[str, list[float]](list)
+    rng = random.Random(seed)
+    account = Account()
+    moves = defaultdict[str, list[float]](list)
     for fault, victim in plan or _random_faults(rng, account, seconds):
         time.sleep(rng.uniform(0.2, 0.5))
         leading = leader()

@@ -46,7 +46,8 @@ def run(root: Path, *, clients: int, each: int, rounds: int, slowdown: int = 1) 
     """Run the chaos test and return its summary."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 4096), most))
-    account, totals = Account(), []
+    account = Account()
+    totals = []
     with processes(root, options={"election_timeout": 3.0}) as nodes, ExitStack() as stack:
         addresses = ",".join(node.address for node in nodes)
         programs = []

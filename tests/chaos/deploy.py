@@ -46,7 +46,8 @@ class Fleet:
     """The nodes that are running, oldest first."""
 
     def __init__(self, root: Path, started: list[Serve]) -> None:
-        self._root, self._started = root, started
+        self._root = root
+        self._started = started
         self.nodes: list[Node] = []
 
     @property
@@ -85,13 +86,15 @@ def deploy(fleet: Fleet, kind: str, rounds: int) -> dict[str, Any]:
     fleet.start(*free_addresses(NODES))
     done = threading.Event()
     with ReplicatedDict.connect(fleet.addresses) as d, ThreadPoolExecutor(1) as thread:
-        began, writing = time.monotonic(), thread.submit(write, d, done)
+        began = time.monotonic()
+        writing = thread.submit(write, d, done)
         try:
             for _ in range(rounds * NODES):
                 fleet.replace_oldest(kind)
         finally:
             done.set()
-        acknowledged, ended = writing.result(), time.monotonic()
+        acknowledged = writing.result()
+        ended = time.monotonic()
     lost = set()
     for address in fleet.addresses:
         with ReplicatedDict.connect(address) as d:

@@ -44,7 +44,8 @@ def begin(work: Work, ttls: list[float]) -> None:
 def store(work: Work, ttls: list[float]) -> None:
     """Store new keys with a ttl. Some are made permanent before they expire."""
     for name in work.rounds(PAUSE):
-        key, ttl = f"t {name}", work.rng.choice(ttls)
+        key = f"t {name}"
+        ttl = work.rng.choice(ttls)
         kept = ttl > 2 and work.rng.random() < 0.1
         kind = "keep" if kept else "store"
         result = work.call(kind, {"key": key, "ttl": ttl}, work.d.set, key, 1, ttl=ttl, timeout=5)
@@ -90,7 +91,8 @@ class Disturbances:
     """Kills and pauses leaders, and records when."""
 
     def __init__(self, chaos: ChaosTest) -> None:
-        self._nodes, self._say = chaos.nodes, chaos.say
+        self._nodes = chaos.nodes
+        self._say = chaos.say
         self.deaths: dict[int, float] = {}
         self.times: list[float] = []
         self.pauses = 0

@@ -30,7 +30,10 @@ class Faults:
         self, account: Account, nodes: list[Process], network: Network | None, seed: int, lasting: Sequence[float]
     ) -> None:
         """`lasting`: the possible durations of a fault, in seconds."""
-        self._account, self._nodes, self._network, self._lasting = account, nodes, network, lasting
+        self._account = account
+        self._nodes = nodes
+        self._network = network
+        self._lasting = lasting
         self._rng = rng = random.Random(seed)
         self.recoveries: defaultdict[str, list[float]] = defaultdict(list)
         """For each kind of fault: how long it took each time until all nodes served again."""
@@ -56,7 +59,9 @@ class Faults:
 
     def each(self, seconds: float, plan: Sequence[str], kinds: Sequence[str]) -> Iterator[tuple[str, float]]:
         """Do what `inject` does. Yields each fault and its start time once all nodes serve again."""
-        left, within, rng = list(plan), inf if plan else SERVED_WITHIN, self._rng
+        left = list(plan)
+        within = inf if plan else SERVED_WITHIN
+        rng = self._rng
         while left if plan else self._account.elapsed < seconds:
             time.sleep(rng.uniform(0.3, 1.0) if plan else rng.uniform(0.5, 2.5))
             kind = left.pop(0) if plan else rng.choice(kinds)
@@ -81,7 +86,8 @@ class Faults:
     @contextmanager
     def _for_a_while(self, nodes: list[Process]) -> Iterator[None]:
         """Record a fault of these nodes that lasts as long as this context."""
-        began, pids = time.monotonic(), frozenset(node.pid for node in nodes)
+        began = time.monotonic()
+        pids = frozenset(node.pid for node in nodes)
         yield
         self.windows.append((began, time.monotonic(), pids))
 

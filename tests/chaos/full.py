@@ -70,7 +70,8 @@ class Member:
     """A node in a process with a limit on its memory."""
 
     def __init__(self, path: Path, *arguments: object) -> None:
-        self.log, self._arguments = path.with_suffix(".log"), [*map(str, arguments)]
+        self.log = path.with_suffix(".log")
+        self._arguments = [*map(str, arguments)]
         self.peaks = {"VmHWM": 0, "VmData": 0, "VmPeak": 0}
         self.start()
 
@@ -116,7 +117,8 @@ def _exercise(root: Path, members: list[Member], addresses: list[str], kind: str
         for member in members:
             member.size()
         writes = _fill(d, write)
-        status, away = d.status(), members[2]
+        status = d.status()
+        away = members[2]
         away.kill()
         d.popitem()
         away.start()
@@ -141,7 +143,8 @@ def _exercise(root: Path, members: list[Member], addresses: list[str], kind: str
 
 
 def _run_one(root: Path, kind: str, memory: int, limit: str, rounds: int) -> dict[str, Any]:
-    addresses, done = own_addresses(3), threading.Event()
+    addresses = own_addresses(3)
+    done = threading.Event()
     retain = 20_000 if kind in ("large", "huge") and rounds else 5  # the log of tiny values is too short otherwise
     members: list[Member] = []
 

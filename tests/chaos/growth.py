@@ -117,7 +117,8 @@ class Life(Account):
         leader or its majority, writes may take longer until then."""
         role = "leader" if node.status().get("is_leader") else "follower"
         self.kills[role] += 1
-        began, excused = time.monotonic(), role == "leader" or len(self.members) < 3
+        began = time.monotonic()
+        excused = role == "leader" or len(self.members) < 3
         node.kill()
         yield role
         if len(self.members) > 1 or node.alive:

@@ -47,7 +47,8 @@ def begin(work: Work) -> None:
 
 def put(work: Work) -> None:
     """Put jobs with unique names into the queue, and append the names to the stream."""
-    jobs, audit = work.d.queue("jobs/"), work.d.stream("audit/")
+    jobs = work.d.queue("jobs/")
+    audit = work.d.stream("audit/")
     for name in work.rounds(0.01):
         work.call("put", {"name": name}, jobs.put, name, priority=work.rng.randrange(3), timeout=5)
         work.call("append", {"name": name}, audit.append, name, timeout=5)
@@ -152,7 +153,8 @@ def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> d
     """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
     with ChaosTest(__name__, root, seed, (0.3,) if plan else (0.5, 1.0), {"log_retain": 500}) as chaos:
         chaos.faults.inject(seconds / 2, plan, FAULTS)
-        rng, poisons = random.Random(seed), 0
+        rng = random.Random(seed)
+        poisons = 0
         while not poisons or chaos.elapsed < seconds:
             poisons += 1
             if not kill_with_poison(chaos.nodes, rng, max(seconds - chaos.elapsed, 2.0), f"poison {poisons}"):
@@ -169,7 +171,8 @@ def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> d
     done = [name for key, name in content.items() if key.startswith("results/")]
     left = [name for key, name in content.items() if key.startswith("jobs/")]
     entries = {int(key[-16:]): name for key, name in content.items() if key.startswith("audit/")}
-    puts, appends = chaos.noted.acknowledged("put"), chaos.noted.acknowledged("append")
+    puts = chaos.noted.acknowledged("put")
+    appends = chaos.noted.acknowledged("append")
     chaos.violations += check_done({call.what["name"] for call in puts}, done, left)
     chaos.violations += [f"{name} was not done at the end" for name in left]
     chaos.violations += check_stream({call.value: call.what["name"] for call in appends}, entries)

@@ -59,7 +59,9 @@ def acquire(lock: Lock, seconds: float) -> int | None:
 
 def hold(work: Work, lock: Lock, token: int, seconds: float) -> None:
     """For `seconds`, repeatedly check the lock and write with its fence."""
-    end, held, last = time.monotonic() + seconds, lock.held, False
+    end = time.monotonic() + seconds
+    held = lock.held
+    last = False
     assert held is not None
     while not last:
         last = time.monotonic() >= end or work.stopping.is_set()  # so a holder that was paused writes once more
@@ -116,7 +118,8 @@ def ghosts(nodes: list[Process], ttl: float) -> list[str]:
 
 def checked(chaos: ChaosTest, ttl: float, late_allowed: bool) -> dict[str, Any]:
     """Add all violations to the chaos test, and return the figures for the summary."""
-    noted, faults = chaos.noted, chaos.faults
+    noted = chaos.noted
+    faults = chaos.faults
     holds = {
         (call.pid, call.value): Hold(call.what["lock"], call.value, call.pid, call.call, call.ret or inf)
         for call in noted.acknowledged("acquire")

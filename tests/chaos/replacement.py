@@ -24,8 +24,10 @@ from tests.support.namespaces import Hosts, make_bridge, plug_in, unplug
 
 class Machine:
     def __init__(self, root: Path, number: int) -> None:
-        self.name, self.ip = f"machine{number}", f"10.0.1.{number}"
-        self.address, self._disk = f"{self.ip}:{PORT}", root / self.name
+        self.name = f"machine{number}"
+        self.ip = f"10.0.1.{number}"
+        self.address = f"{self.ip}:{PORT}"
+        self._disk = root / self.name
         self._disk.mkdir()
         plug_in(self.name, self.ip)
 
@@ -55,7 +57,9 @@ class Fleet:
 
     def __init__(self, root: Path) -> None:
         self.machines: dict[str, Machine] = {}
-        self._root, self._numbers, self._hosts = root, count(1), Hosts(root / "hosts")
+        self._root = root
+        self._numbers = count(1)
+        self._hosts = Hosts(root / "hosts")
 
     def add(self, how_many: int) -> None:
         new = [Machine(self._root, next(self._numbers)) for _ in range(how_many)]
@@ -102,7 +106,8 @@ def main(root: Path) -> None:
     (root / "acknowledged").touch()
     fleet = Fleet(root)
     fleet.add(5)
-    originals, founders = list(fleet.machines), fleet.wait_for_voters()
+    originals = list(fleet.machines)
+    founders = fleet.wait_for_voters()
     wait_until(lambda: fleet.roles().keys() == set(originals), "all are members of one cluster")
 
     # Lose the leader, and then a second of the three first voters. Without a new voter, that would be the majority.

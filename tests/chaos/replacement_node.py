@@ -18,7 +18,8 @@ from typing import Any
 
 from replidict import NotCommitted, Options, OutcomeUnknown, ReadTimeout, ReplicatedDict
 
-NAME, PORT = "dict.internal", 7000
+NAME = "dict.internal"
+PORT = 7000
 OPTIONS = Options(replace_after=3.0, forget_after=6.0)
 
 

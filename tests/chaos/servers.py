@@ -31,7 +31,8 @@ EVERY = 1.0
 NO_FAULT = ("Died", "Refused", "LockLost")
 """The server dropped or refused the connection, or a worker lost its lock because it waited too long for a CPU."""
 
-WSGI, ASGI = "tests.support.worker_application:app", "tests.support.worker_application:asgi"
+WSGI = "tests.support.worker_application:app"
+ASGI = "tests.support.worker_application:asgi"
 GUNICORN = [sys.executable, "-m", "gunicorn", "--workers", "3", "--bind", "ADDRESS"]
 UWSGI = [str(Path(sys.executable).parent / "pyuwsgi"), "--http-socket", "ADDRESS", "--master", "--processes", "3",
          "--hook-master-start", f"print:{READY}", "--hook-accepting", f"print:{READY}",
@@ -62,7 +63,9 @@ SERVERS = _servers()
 
 def run(root: Path, *, seconds: float, seed: int, only: str = "") -> dict[str, Any]:
     """Run each server whose name begins with `only` for `seconds`, and return the summary."""
-    rng, found, violations = random.Random(seed), {}, []
+    rng = random.Random(seed)
+    found = {}
+    violations = []
     for number, name in enumerate([name for name in (*SERVERS, "Celery") if name.startswith(only)]):
         (place := root / str(number)).mkdir()
         how = (rng.choice([signal.SIGTERM, signal.SIGINT]), rng.random() < 0.5)
@@ -78,7 +81,8 @@ def _serve(
     (address,) = own_addresses(1)
     (config := root / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\n")
     named = dict(zip(("HOST", "PORT"), address.rsplit(":", 1), strict=True), ADDRESS=address, CONFIG=str(config))
-    host, kills = HostOfWorkers(root, 0, address), 0
+    host = HostOfWorkers(root, 0, address)
+    kills = 0
     if is_uwsgi := name.startswith("uWSGI"):  # its master signals the workers, which may hang if they get two signals
         how = (signal.SIGTERM, False)
     try:
@@ -151,7 +155,8 @@ def _celery(root: Path, seconds: float) -> dict[str, Any]:
         (root / folder).mkdir()
     command = [sys.executable, "-m", "celery", "-A", "tasks", "worker", "--pool", "prefork", "--concurrency", "3"]
     how: dict[str, Any] = {"cwd": root, "env": {"PYTHONPATH": str(ROOT), "PATH": ""}}
-    account, journals = Account(), root / "journals"
+    account = Account()
+    journals = root / "journals"
     with (root / "log").open("wb") as log:
         celery = subprocess.Popen([*command, "--max-tasks-per-child", "50"], stdout=log, stderr=log, **how)
     try:

@@ -66,9 +66,12 @@ class Programs:
     """The programs that use the directory, and what can happen to them."""
 
     def __init__(self, root: Path, rng: random.Random) -> None:
-        self.path, self.journals, self.log = root / "d", root / "journals", root / "log"
+        self.path = root / "d"
+        self.journals = root / "journals"
+        self.log = root / "log"
         self.journals.mkdir()
-        self._rng, self._copies = rng, cycle(work.COPIES)
+        self._rng = rng
+        self._copies = cycle(work.COPIES)
         self._started: list[subprocess.Popen[bytes]] = []
         self.dead: dict[int, float] = {}
         """For each program that was stopped or killed, by its pid: the time of the signal."""
@@ -139,8 +142,11 @@ class Programs:
 def run(
     root: Path, *, seconds: float, seed: int, within: float = 3.0, node_within: float = 1.5, gone_within: float = 5.0
 ) -> dict[str, Any]:
-    rng, account = random.Random(seed), Account()
-    programs, done, gone = Programs(root, rng), Counter[str](), list[tuple[float, float]]()
+    rng = random.Random(seed)
+    account = Account()
+    programs = Programs(root, rng)
+    done = Counter[str]()
+    gone = list[tuple[float, float]]()
     with Busyness() as busy, Starved(programs.path) as starved:
         try:
             while account.elapsed < seconds:
@@ -181,7 +187,8 @@ def _plan(programs: Programs, rng: random.Random, until: float) -> Iterator[str]
         if time.monotonic() > until:
             return
         count = len(programs.alive())
-        more, fewer = ["start", "fork", "fork"], ["kill", "end", "kill the node and one"]
+        more = ["start", "fork", "fork"]
+        fewer = ["kill", "end", "kill the node and one"]
         yield rng.choice(["kill the node", *(more if count < MOST else []), *(fewer if count > 1 else [])])
 
 

@@ -144,7 +144,8 @@ def _start(root: Path, stack: ExitStack, addresses: list[str], cycle: float) -> 
 
 def run(root: Path, seconds: float = 600.0, pause: float = 1.0) -> dict[str, Any]:
     """Return the median of each figure in each quarter of the run. `pause` is the time between two rounds."""
-    addresses, cycle = own_addresses(3), max(seconds / 60, 10.0)
+    addresses = own_addresses(3)
+    cycle = max(seconds / 60, 10.0)
     samples: Samples = defaultdict(list)
     rounds = cycles = 0
     violations = []

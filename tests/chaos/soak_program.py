@@ -26,7 +26,8 @@ def main(how: dict, first: int, cycle: float) -> None:
     deadline_history.MAX_BYTES = 10_000
     backups.POLL_INTERVAL = cycle / 4
     how["options"] = Options(**how["options"])
-    uses, numbers = USES if "token" in how else [*USES, administration], count(first)
+    uses = USES if "token" in how else [*USES, administration]
+    numbers = count(first)
     with (
         (ReplicatedDict if "path" in how else ReplicatedDict.connect)(**how) as d,
         d.lock(f"a/held/{first}", ttl=30) as held,

@@ -35,12 +35,15 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
     """The restored dict has all writes up to some point, including every one that was older than the lag. The keys in
     the URL appear nowhere. A program that leaves the restored dict open exits without an error from the driver."""
     with ExitStack() as ends:
-        archive, settings = str(tmp_path / "archive"), {}
+        archive = str(tmp_path / "archive")
+        settings = {}
         if kind == "s3":
-            archive, settings = "s3://dummy:dum/my-secret@bucket/dict", ends.enter_context(s3_server())
+            archive = "s3://dummy:dum/my-secret@bucket/dict"
+            settings = ends.enter_context(s3_server())
             settings["PYTHONWARNINGS"] = "default"
         addresses = free_addresses(6)
-        raft, settings["REPLIDICT_ARCHIVE"] = addresses[:machines], archive
+        raft = addresses[:machines]
+        settings["REPLIDICT_ARCHIVE"] = archive
         common = ["--archive-interval=0.2", *(f"--peer={address}" for address in raft)]
         nodes = [
             Serve(

@@ -52,7 +52,8 @@ def test_what_was_not_acknowledged_may_be_missing() -> None:
 
 def test_leases_that_end_wrongly_are_found() -> None:
     """A lease must not end or be reported lost while its holder lives, and must end in time after its death."""
-    living, dead = Granted("l", 5.0, 10.0, None), Granted("l", 5.0, 10.0, 20.0)
+    living = Granted("l", 5.0, 10.0, None)
+    dead = Granted("l", 5.0, 10.0, 20.0)
     assert check_leases([living], {}, [], 100.0, always) == []
     assert "though its holder lived" in check_leases([living], {"l": 30.0}, [], 100.0, always)[0]
     assert "is lost" in check_leases([living], {}, ["l"], 100.0, always)[0]

@@ -23,7 +23,9 @@ def test_wrong_jobs_and_entries_are_found() -> None:
 
 def test_wrong_orders_are_found() -> None:
     """The checker finds an order that is lost, not done or done twice, a job without an order, and wrong attempts."""
-    order, done, failed = {"orders/a": 1}, {"done/a/1": "a"}, (1, "a", "failed", 3)
+    order = {"orders/a": 1}
+    done = {"done/a/1": "a"}
+    failed = (1, "a", "failed", 3)
     assert check_orders(order | done, [], {"a"}, [("a", 1)]) == check_orders(order, [failed], {"a"}, []) == []
     for content, left in (({}, []), (order, []), (order | done, [failed]), (order, [(1, "a", "failed", 2)])):
         assert check_orders(content, left, {"a"}, [])

@@ -36,21 +36,24 @@ def test_a_write_of_an_earlier_holder_is_found() -> None:
 
 def test_a_lock_that_a_dead_holder_keeps_is_found() -> None:
     """After a holder's death, a waiting process must get the lock in time, unless there is another fault meanwhile."""
-    dead, then = hold(1, 1.0, 9.9, pid=7), hold(2, 14.5, 14.6, pid=8)
+    dead = hold(1, 1.0, 9.9, pid=7)
+    then = hold(2, 14.5, 14.6, pid=8)
     waits = [Wait("x", 8, 5.0, 14.5)]
     assert Succession([dead, then], waits, []).after_death({7: 10.0}, 2.0)[1]
     assert Succession([dead], [Wait("x", 8, 5.0, 20.0)], []).after_death({7: 10.0}, 2.0)[1]
     assert Succession([dead, hold(2, 13.0, pid=8)], waits, []).after_death({7: 10.0}, 2.0) == ([3.0], [])
     assert Succession([dead, then], [], []).after_death({7: 10.0}, 2.0)[1] == [], "nobody waited"
     assert Succession([dead, then], waits, []).after_death({}, 2.0) == ([], [])
-    kill, other = (10.0, 11.0, frozenset([7])), (12.0, 13.0, frozenset([9]))
+    kill = (10.0, 11.0, frozenset([7]))
+    other = (12.0, 13.0, frozenset([9]))
     assert Succession([dead, then], waits, [kill]).after_death({7: 10.0}, 2.0)[1]
     assert Succession([dead, then], waits, [kill, other]).after_death({7: 10.0}, 2.0)[1] == []
 
 
 def test_hand_overs_are_timed() -> None:
     """A hand-over lasts from the release until a process that was waiting has the lock, if there was no fault."""
-    one, other = hold(1, 1.0, 1.1, released=2.0), hold(2, 2.25, 2.3)
+    one = hold(1, 1.0, 1.1, released=2.0)
+    other = hold(2, 2.25, 2.3)
     assert Succession([one, other], [], []).after_release() == [0.25]
     assert Succession([one, other], [], [(1.5, 1.6, frozenset([9]))]).after_release() == []
     assert Succession([one, hold(2, 3.0)], [], []).after_release() == [], "it did not wait yet"

@@ -53,7 +53,8 @@ def counted(call: float, ret: float | None, value: int | None, error: str | None
 def test_wrong_counters_are_found() -> None:
     """The checker finds an increment that was lost or applied twice, a repeated value, and values that go back."""
     calls = [counted(1, 2, 1), counted(3, 4, 2)]
-    died, refused = counted(5, None, None, "Died"), counted(6, 7, None, "NotCommitted")
+    died = counted(5, None, None, "Died")
+    refused = counted(6, 7, None, "NotCommitted")
     assert check_counter("x", 1, calls, 2)[0] == []
     assert check_counter("x", 1, [*calls, died, refused], 3)[0] == []
     assert check_counter("x", 1, [*calls, died, refused], 4)[0]

@@ -28,7 +28,8 @@ SNAPSHOT = (2, "snapshot", [["set", "a", ["two", 1], None], ["set", "k/b", ["one
 
 def found(changes: list[Any], **how: Any) -> list[str]:
     """What the checker finds wrong with this watch, when compared with a correct one."""
-    right, other = Feed("right", changes=HISTORY, after=0, until=3), Feed("other", changes=changes, **how)
+    right = Feed("right", changes=HISTORY, after=0, until=3)
+    other = Feed("other", changes=changes, **how)
     truth = Truth([right, other])
     assert check_feed(right, truth) == []
     return truth.violations + check_feed(other, truth)
@@ -68,7 +69,8 @@ def test_wrong_watches_are_found(changes: list[Any], what: str) -> None:
 def test_a_wrong_watch_of_some_keys_is_found() -> None:
     """The checker finds a watch of some keys that misses a change, reports other keys, or ends in a wrong state."""
     wants = {"wants": lambda key: key == "a", "after": 0, "until": 3}
-    first, second = change(1, ("set", "a", ["one", 2], None)), HISTORY[1]
+    first = change(1, ("set", "a", ["one", 2], None))
+    second = HISTORY[1]
     assert found([first, second, change(3, ("delete", "a", None, ["two", 1]))], **wants) == []
     assert any("revision 3 was not delivered" in each for each in found([first, second], **wants))
     assert any("of revision 1 it delivered" in each for each in found([HISTORY[0], second], **wants))

@@ -34,7 +34,8 @@ def begin(work: Work) -> None:
 
 def move_money(work: Work) -> None:
     for name in work.rounds(PAUSE):
-        (source, target), amount = work.rng.sample(bank.ACCOUNTS, 2), work.rng.randrange(1, 40)
+        source, target = work.rng.sample(bank.ACCOUNTS, 2)
+        amount = work.rng.randrange(1, 40)
         what = {"id": name, "source": source, "target": target, "amount": amount}
         work.call("transfer", what, work.d.transact, transfer, *what.values(), timeout=TIMEOUT)
 
@@ -52,12 +53,14 @@ def transfer(t: Any, name: str, source: str, target: str, amount: int) -> bool:
 def keep_duty(work: Work) -> None:
     """Go off duty if the other person of the pair is on duty, or come back."""
     for _ in work.rounds(PAUSE):
-        number, side = work.rng.randrange(bank.PAIRS), work.rng.choice("ab")
+        number = work.rng.randrange(bank.PAIRS)
+        side = work.rng.choice("ab")
         work.call("duty", {}, work.d.transact, leave_or_come, number, side, timeout=TIMEOUT)
 
 
 def leave_or_come(t: Any, number: int, side: str) -> None:
-    mine, other = f"duty {number}{side}", f"duty {number}{'b' if side == 'a' else 'a'}"
+    mine = f"duty {number}{side}"
+    other = f"duty {number}{'b' if side == 'a' else 'a'}"
     if not t.get(mine, True):
         t[mine] = True
     elif t.get(other, False):
@@ -133,7 +136,8 @@ def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> d
 
 def checked(chaos: ChaosTest, content: dict[str, Any]) -> dict[str, Any]:
     """Add all violations to the chaos test, and return the figures for the summary."""
-    noted, looks = chaos.noted, {"snapshot": 0, "transaction": 0, "watch": 0}
+    noted = chaos.noted
+    looks = {"snapshot": 0, "transaction": 0, "watch": 0}
     for each in noted.notes_of("looked"):
         looks[each.what["how"]] += each.what["times"]
         if each.what["wrong"] is not None:

@@ -29,7 +29,8 @@ from tests.support.event_source import EventSource, Stream
 from tests.support.processes import Process
 
 KEYS = [*(f"k/{number}" for number in range(20)), *(f"x/{number}" for number in range(30))]
-PREFIX, ONE = "k/", "k/3"
+PREFIX = "k/"
+ONE = "k/3"
 PAUSE = 0.05  # mean number of seconds between two commands of a writer
 WRITERS = 2  # writers in each process
 SILENT = 2.0  # seconds without data after which an HTTP client reconnects to another node
@@ -60,7 +61,8 @@ def begin(work: Work) -> None:
 
 def write(work: Work) -> None:
     """Run random commands, which write one key, write several, or delete one and write another."""
-    d, rng = work.d, work.rng
+    d = work.d
+    rng = work.rng
     for name in work.rounds(PAUSE):
         kind = rng.choice(["set", "update", "transaction"])
         if kind == "set":
@@ -102,7 +104,9 @@ class Wanderer(Loops):
 
     def __init__(self, name: str, nodes: list[Process], seed: int) -> None:
         super().__init__()
-        self.name, self._nodes, self._rng = name, nodes, random.Random(f"{seed} {name}")
+        self.name = name
+        self._nodes = nodes
+        self._rng = random.Random(f"{seed} {name}")
         self.feeds: list[Feed] = []
         self._moves = self._lost = 0
 
@@ -136,7 +140,8 @@ class Mover(Wanderer):
         answer = node.call("run", __name__, "look", after, self._rng.randrange(1, 300))
         if not answer.ok:
             return after
-        feed, (changes, reached) = self._arrive(anew=after is None), answer.value
+        feed = self._arrive(anew=after is None)
+        changes, reached = answer.value
         feed.changes += changes
         if reached is None:
             self._lost += 1
@@ -169,7 +174,8 @@ class HttpFollower(Wanderer):
                 elif stream.status == 410:  # the node no longer has the changes after `last_id`
                     refused.add(node)
             if len(refused) == len(self._nodes):
-                last_id, self._lost = None, self._lost + 1
+                last_id = None
+                self._lost = self._lost + 1
                 refused.clear()
 
     def _read(self, stream: Stream, feed: Feed) -> str | None:
@@ -230,7 +236,8 @@ def curl(address: str, last_id: str | None) -> Iterator[CurlStream]:
 
 def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
     """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
-    lasting, options = (0.3, 1.0) if plan else (0.3, 1.0, 2.5, 4.0), {"log_retain": 2000, "history_entries": 5000}
+    lasting = (0.3, 1.0) if plan else (0.3, 1.0, 2.5, 4.0)
+    options = {"log_retain": 2000, "history_entries": 5000}
     with ChaosTest(__name__, root, seed, lasting, options) as chaos:
         mover = Mover("after=", chaos.nodes, seed)
         mover.start(mover.move)
@@ -263,7 +270,8 @@ def in_processes(noted: Journals) -> list[Feed]:
 
 def checked(chaos: ChaosTest, feeds: list[Feed], content: dict[str, Any]) -> dict[str, Any]:
     """Add all violations to the chaos test, and return the figures for the summary."""
-    truth, commands = Truth(feeds), chaos.noted.of("set", "update", "transaction")
+    truth = Truth(feeds)
+    commands = chaos.noted.of("set", "update", "transaction")
     done = [Write(call.what["id"], call.value if call.kind != "update" else None) for call in commands if call.ok]
     refused = [call.what["id"] for call in commands if call.surely_not]
     wrong, unseen = check_writes(truth, done, refused)

@@ -97,7 +97,8 @@ class Work:
         try:
             value = function(*args, **kwargs)
         except ReplidictError as error:
-            name, surely_not = type(error).__name__, isinstance(error, NotCommitted)
+            name = type(error).__name__
+            surely_not = isinstance(error, NotCommitted)
             self.note("answer", id=number, error=name, text=str(error)[:300], surely_not=surely_not)
             return Result(None, name)
         self.note("answer", id=number, value=value)
@@ -157,7 +158,9 @@ def count_up(work: Work) -> None:
             work.note("unread", key="n")
 
 
-FORK, CHILD_DIED, END = signal.SIGUSR1, signal.SIGCHLD, signal.SIGTERM
+FORK = signal.SIGUSR1
+CHILD_DIED = signal.SIGCHLD
+END = signal.SIGTERM
 
 
 def program(path: str, journals: str, kind: str) -> None:

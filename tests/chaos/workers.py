@@ -49,7 +49,9 @@ class HostOfWorkers:
 
     def __init__(self, root: Path, number: int, http_address: str, **how: object) -> None:
         """`how`: the arguments with which the workers open the dict."""
-        self.number, self.path, self.address = number, root / f"h{number}", http_address
+        self.number = number
+        self.path = root / f"h{number}"
+        self.address = http_address
         self.log = root / f"log{number}"
         self.config: dict[str, Any] = {"path": str(self.path), **how}
         self._server: subprocess.Popen[bytes] | None = None
@@ -170,7 +172,8 @@ class Clients(Loops):
     def _ask(self, host: HostOfWorkers, client: int, pause: float) -> None:
         account = self.account
         for number in self.rounds(pause):
-            begun, adds = time.monotonic(), client > 0 and number % 2 == 0
+            begun = time.monotonic()
+            adds = client > 0 and number % 2 == 0
             if adds:
                 reply = host.ask("/add", key=(key := f"a{host.number}.{client}-{number}"), value=number)
             else:
@@ -225,7 +228,8 @@ def served_again(served: Sequence[Served], kill: Kill, kills: list[Kill], every:
 @contextmanager
 def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
     """Start three hosts, and wait until they serve. They are stopped at the end."""
-    addresses, http_addresses = own_addresses(3), own_addresses(3)
+    addresses = own_addresses(3)
+    http_addresses = own_addresses(3)
     with ExitStack() as stack:
         hosts = []
         for number, address in enumerate(addresses):
@@ -249,13 +253,15 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
 def run(
     root: Path, *, seconds: float, workers: int, every: float, within: float, clients: int, pause: float
 ) -> dict[str, Any]:
-    kills, rng = list[Kill](), random.Random()
+    kills = list[Kill]()
+    rng = random.Random()
     with hosts_of_workers(root, workers) as hosts:
         with Clients(hosts, clients, pause) as load:
             account = load.account
             time.sleep(every / 2)
             while account.elapsed < seconds - every / 2:
-                host, of_node = hosts[len(kills) % len(hosts)], rng.random() < 0.5
+                host = hosts[len(kills) % len(hosts)]
+                of_node = rng.random() < 0.5
                 pid = kill_node(host.path) if of_node else host.kill_worker(rng)
                 kills.append(Kill(host.number, pid, time.monotonic()))
                 account.say(f"host {host.number}: killed {'the node process' if of_node else 'a worker'}")

@@ -35,7 +35,8 @@ class Endless(io.RawIOBase):
     """A file that never ends. `given` counts the bytes that were read."""
 
     def __init__(self, beginning: bytes) -> None:
-        self._beginning, self.given = beginning, 0
+        self._beginning = beginning
+        self.given = 0
 
     def readable(self):
         return True

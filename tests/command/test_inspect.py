@@ -161,7 +161,8 @@ def test_damage_is_shown_beside_what_can_be_read(killed: Path) -> None:
     readable."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
         db.execute("UPDATE log SET command = x'00' WHERE idx = 2")
-    done, damage = inspect(killed), "checksum of log entry 2"
+    done = inspect(killed)
+    damage = "checksum of log entry 2"
     assert done.exit_code == 5 and "integrity     DAMAGED" in done.output
     assert FOUNDERS[0] in done.output and damage in done.output and str(killed / FILE_NAME) in done.output
     assert damage in json.loads(inspect(killed, "--json").stdout)["damage"]
@@ -170,7 +171,8 @@ def test_damage_is_shown_beside_what_can_be_read(killed: Path) -> None:
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> None:
     """Whichever bit is flipped, `inspect` reports "ok" only if a node can open the file. There is never a traceback."""
-    rng, content = random.Random(name), (killed / name).read_bytes()
+    rng = random.Random(name)
+    content = (killed / name).read_bytes()
     size = len(written(content) if name == WAL else content)
     for _ in range(60):
         copy = Path(shutil.copytree(killed, tmp_path / "copy", dirs_exist_ok=True))

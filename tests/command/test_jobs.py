@@ -62,7 +62,8 @@ def test_times_are_shown_in_the_zone_of_their_schedule(node):
 
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
     """A schedule's record is not a job, here or after an import. Its name can't control the terminal."""
-    name, jobs = "two\nlines\x1b[31m", node.queue("q/")
+    name = "two\nlines\x1b[31m"
+    jobs = node.queue("q/")
     jobs.schedule(name, "job", every=9_000_000_000).close()
     node["q/.schedules/not a record"] = "text"
     expected = [{"name": name, "when": "every 9000000000 s", "last": None, "next": "2255-03-14T16:00:00+00:00"}]
@@ -107,7 +108,8 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     jobs = node.queue("q/")
     jobs.put("running", priority=-1)
     with jobs.get():
-        exported, expected = run(node, "export").stdout_bytes, jobs.scan()
+        exported = run(node, "export").stdout_bytes
+        expected = jobs.scan()
     expected[3] = expected[3]._replace(state="waiting")
     lines = [json.loads(line) for line in exported.splitlines()]
     assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401

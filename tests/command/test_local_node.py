@@ -85,7 +85,8 @@ def test_a_program_converts_the_values_of_its_codec(tmp_path):
 def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
     """Only a shared one needs no credentials. Those of a URL beat the environment, and a token keeps its limits."""
     (address,) = free_addresses(1)
-    path, secret = str(tmp_path / "d"), tmp_path / "secret"
+    path = str(tmp_path / "d")
+    secret = tmp_path / "secret"
     secret.write_text(SECRET)
     with ReplicatedDict(path, address=address, secret=SECRET, share=share) as d:
         token = d.create_token("reader", read=[""])

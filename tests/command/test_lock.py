@@ -99,7 +99,8 @@ def test_a_lock_that_somebody_else_holds(d, start):
         for options in (["--no-wait"], ["--wait", "0.01"]):
             done = run(d, "lock", "job", *options, "--", "false")
             assert done.exit_code == 75 and "by hand" in done.stderr
-        leaving, staying = start(d, "echo ran", "--ttl", "600"), start(d, "echo ran")
+        leaving = start(d, "echo ran", "--ttl", "600")
+        staying = start(d, "echo ran")
         wait_until(lambda: d.locks()[0].waiters == 2, "both wait")
         leaving.terminate()
         assert (leaving.wait(60), leaving.stdout.read(), d.locks()[0].waiters) == (143, "", 1)
@@ -374,7 +375,8 @@ def test_a_terminal(d, tmp_path):
 def test_commands_never_overlap(tmp_path, start):
     """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also
     take a lock of the kernel, which they can't get while any process of another command is alive."""
-    journal, rng = tmp_path / "journal", random.Random(1)
+    journal = tmp_path / "journal"
+    rng = random.Random(1)
     work = (
         f"echo $REPLIDICT_LOCK_TOKEN $(cut -d' ' -f4 /proc/$PPID/stat) $$ >> {journal}; trap '' TERM; sleep 600 & wait"
     )
@@ -395,7 +397,8 @@ def test_commands_never_overlap(tmp_path, start):
 
         wait_until(lambda: has_new_holder(0), "a command runs")
         for victims, kills_holder in [(0, True), (1, True), (2, False)]:
-            count, (_, holder, command) = len(runs()), runs()[-1]
+            count = len(runs())
+            _, holder, command = runs()[-1]
             for node in rng.sample(nodes, victims):
                 node.kill()
             for each in contenders:

@@ -486,7 +486,8 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
     """An expired certificate is refused. The file is read again for the next connection, because `watch` may run longer
     than a certificate is valid. `--cert-name` is for nodes whose certificates have another name."""
     (address,) = free_addresses(1)
-    named, expired = certificates.issue("named", "replidict.example"), certificates.issue("old", "me", expired=True)
+    named = certificates.issue("named", "replidict.example")
+    expired = certificates.issue("old", "me", expired=True)
     mine = tmp_path / "mine.pem"
     mine.write_bytes(Path(expired.cert).read_bytes())
     given = ["--node", address, "--cert", str(mine), "--cert-key", str(mine), "--ca", str(certificates.ca)]
@@ -567,8 +568,10 @@ def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch
     """If the node falls silent during a backup, the command gives up with exit status 6 and leaves no file behind."""
     monkeypatch.setattr("replidict.client.SILENCE", 1.0)
     nodes[0][KEY] = os.urandom(2_000_000)
-    clients, resume = wire_of(nodes[0]).clients, threading.Event()
-    answer, count = clients.answer, itertools.count()
+    clients = wire_of(nodes[0]).clients
+    resume = threading.Event()
+    answer = clients.answer
+    count = itertools.count()
 
     def stall(*arguments: Any) -> str:
         if next(count) == 2:  # stop the node's thread after two pieces

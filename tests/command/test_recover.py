@@ -71,7 +71,8 @@ def test_no_revision_is_given_again(tmp_path: Path) -> None:
     with cluster(tmp_path) as nodes:
         nodes[0].update(a=1, b="large" * 10_000)
         nodes[0]["a"] = 2
-        address, lost = str(nodes[0].status().address), nodes[0].revision + 5
+        address = str(nodes[0].status().address)
+        lost = nodes[0].revision + 5
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
         known = {key: founder.versioned(key) for key in founder}
@@ -216,7 +217,8 @@ def test_a_copy_without_its_mark(disks: list[Path]) -> None:
 def test_a_disk_that_was_not_synced(tmp_path: Path) -> None:
     """A node that ran with durability="process" can be recovered even if its write-ahead log is torn in the middle.
     `recover` warns that acknowledged writes may be lost, even if there is a mark from an earlier run."""
-    path, address = tmp_path / "n", free_addresses(1)[0]
+    path = tmp_path / "n"
+    address = free_addresses(1)[0]
     with ReplicatedDict[str, int](path, address=address) as d:
         d["key 0"] = 0
     assert "none is lost" in recover(path, answer="n\n").output

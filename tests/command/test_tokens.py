@@ -104,7 +104,8 @@ def test_inside_and_outside_the_prefixes(both, tmp_path, name):
     (tmp_path / "settings.json").write_text(json.dumps({f"app/{number}": 0 for number in range(2001)} | {"last": 1}))
     (broken := node.lock("app/broken")).acquire()
     held = {"app": node.leader("app/lock").token, "other": node.leader("other/lock").token, "broken": broken.held.token}
-    before, size = of_others(node), len(node)
+    before = of_others(node)
+    size = len(node)
     for line in COMMANDS[name].refused:
         done = run(node, *shlex.split(f"{name} {line}".format(**held)), REPLIDICT_TOKEN=token)
         assert done.exit_code == 7 and "the token 'app' may not" in done.stderr, (line, done.output)
@@ -188,7 +189,8 @@ def test_no_token_is_shown(both, tmp_path, caplog):
     texts = [out(node, *line.split(), **operator) for line in ("export", "backup backup", "token revoke ci")]
     for what in ("the token 'ci' was created", "refused: the token 'ci' may not read", "the token 'ci' was revoked"):
         wait_until(lambda what=what: what in caplog.text, f"the log has: {what}")
-    secret, backup = token[-64:-2], (tmp_path / "backup").read_bytes()
+    secret = token[-64:-2]
+    backup = (tmp_path / "backup").read_bytes()
     assert secret not in "".join([*texts, caplog.text, *(done.output for done in failed)])
     assert secret.encode() not in backup and bytes.fromhex(secret) not in backup
     parsed = parse_token(token)

@@ -108,7 +108,8 @@ def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
         flags["beta"] = orders["order"] = 1
         flags.clear()
         at = ("--at", 1, "--timeout", 120)
-        done, cluster = run("revert", tmp_path / "flags", *at, REPLIDICT_NODE=other), flags.status().cluster_id
+        done = run("revert", tmp_path / "flags", *at, REPLIDICT_NODE=other)
+        cluster = flags.status().cluster_id
         assert re.search(
             rf"revision 1 of the cluster {cluster}, written at 20.*\n.*{cluster}, through {address}", done.stderr
         )
@@ -142,7 +143,8 @@ def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
 
 def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     """The restore is listed as a change, and the restored cluster can go back to a revision from before it."""
-    archive, [address] = tmp_path / "archive", free_addresses(1)
+    archive = tmp_path / "archive"
+    [address] = free_addresses(1)
     write(tmp_path / "old", archive, user_a=1, other=2)
     write(tmp_path / "old", archive, user_a=None, user_b=3)
     done = run("restore", archive, tmp_path / "new", "--at", 2, "--address", address)
@@ -177,7 +179,9 @@ def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
 
 def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
     """It advises a restore instead. If the operator insists, the node says where the lost writes are."""
-    archive, behind, [address] = tmp_path / "the archive", tmp_path / "it's behind", free_addresses(1)
+    archive = tmp_path / "the archive"
+    behind = tmp_path / "it's behind"
+    [address] = free_addresses(1)
     write(tmp_path / "d", archive, address, early=1)
     shutil.copytree(tmp_path / "d", behind)
     write(tmp_path / "d", archive, address, late=2)

@@ -16,7 +16,8 @@ from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import out, run
 from tests.support.serving import ROOT
 
-NEW, OLD = "the new secret, which is long enough", "the old secret, which is long enough"
+NEW = "the new secret, which is long enough"
+OLD = "the old secret, which is long enough"
 
 
 def test_usage_shows_the_largest_prefixes_as_text(tmp_path):

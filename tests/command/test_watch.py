@@ -174,7 +174,8 @@ def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("replidict.client.CHECK_EVERY", 0.0)
     with cluster(tmp_path, timeout=60) as nodes:
         leader = leader_of(nodes)
-        odd, moved = next(node for node in nodes if node is not leader), Mock()
+        odd = next(node for node in nodes if node is not leader)
+        moved = Mock()
         changes = follow(lambda to="": connected(to or address(odd)), key=None, prefix=None, after=None, moved=moved)
         with closing(changes):
             assert next(changes).events == []
@@ -226,7 +227,8 @@ def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pyte
 def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:
     """If the node is gone and the other members refuse the client's credentials, the error gives that reason."""
     with cluster(tmp_path, 1) as nodes:
-        first, refused = connected(address(nodes[0])), SecurityError("the certificate has expired")
+        first = connected(address(nodes[0]))
+        refused = SecurityError("the certificate has expired")
         first.timeout = 0.1
         changes = follow(Mock(side_effect=[first, *[refused] * 9]), key=None, prefix=None, after=None, moved=Mock())
         assert next(changes).events == []

@@ -201,7 +201,8 @@ def objects() -> Iterator[Any]:
                 yield watch.next()
                 yield replace(d.locks()[0], holder="local")
         if hasattr(d, "connect"):
-            jobs, events = d.queue("jobs/"), d.stream("events/")
+            jobs = d.queue("jobs/")
+            events = d.stream("events/")
             jobs.put("job"), events.append("event")
             yield from (jobs.counts(), *jobs.scan())
     for name in sorted(replidict.__all__):

@@ -31,7 +31,8 @@ with ReplicatedDict("d", archive="archive", timeout=120) as d:
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_both_releases_read_and_continue_one_archive(tmp_path, release):
     """The dict was restored, so that there are snapshots as well as segments."""
-    path, archive = tmp_path / "d", tmp_path / "archive"
+    path = tmp_path / "d"
+    archive = tmp_path / "archive"
     held = Options(max_feature_level=EARLIER_LEVELS[release])
     ReplicatedDict(tmp_path / "first", options=held, timeout=120).close()
     ReplicatedDict.restore(tmp_path / "first", path)

@@ -29,8 +29,14 @@ for log in msgspec.msgpack.decode(sys.stdin.buffer.read()):
         print(ascii(outcome), work, machine.digest().hex())
 """
 
-TRUSTED, LIMITED, UNLIMITED = 4, 6, 7
-"""The sessions: one without a token, and two with one."""
+TRUSTED = 4
+"""The session without a token."""
+
+LIMITED = 6
+"""The session of a token with limited rights."""
+
+UNLIMITED = 7
+"""The session of a token with all rights."""
 
 
 def is_valid(operation):

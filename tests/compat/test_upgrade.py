@@ -93,7 +93,8 @@ class Load:
 
     def __init__(self, nodes: list[Process]) -> None:
         self.acknowledged: dict[str, int] = {}
-        self.incremented, self.doubtful = 0, 0
+        self.incremented = 0
+        self.doubtful = 0
         self.longest_standstill = 0.0
         self._last = time.monotonic()
         self._mutex = threading.Lock()
@@ -212,7 +213,8 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
     make.secret = SECRET
     monkeypatch.setenv("REPLIDICT_SECRET", SECRET)
     monkeypatch.setattr(cmd.Take, "level", LEVEL)
-    make.on_open, make.programs_wait = [("replidict.api.internals", "let_attach")], PROGRAMS_WAIT
+    make.on_open = [("replidict.api.internals", "let_attach")]
+    make.programs_wait = PROGRAMS_WAIT
     addresses = own_addresses(3)
     nodes = make.cluster(addresses)
     with (
@@ -258,7 +260,8 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
 def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
     """Nodes of 0.5.0 are still at level 4, for a program of 0.4.0. A leader of this release keeps it so. A program with
     `copy=` says what it waits for, and is served once the level has risen."""
-    make.secret, make.on_open = SECRET, [("replidict.api.internals", "let_attach")]
+    make.secret = SECRET
+    make.on_open = [("replidict.api.internals", "let_attach")]
     addresses = own_addresses(2)
     serving, other = make.cluster(addresses, "0.4.0")
 
@@ -292,7 +295,8 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """A cluster that both releases found together reaches the level of the older one."""
     first, second = own_addresses(2)
-    old, new = make.new(release, first, [second]), make.new(None, second, [first])
+    old = make.new(release, first, [second])
+    new = make.new(None, second, [first])
     new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
     start_all([old, new])
     wait_until_raised(old, new, level=EARLIER_LEVELS[release])
@@ -301,7 +305,8 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
 def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
     """That leader would ignore the hold of a peer with a higher level. So the member can still go back to 0.5.0."""
     first, second = own_addresses(2)
-    old, new = make.new("0.6.0", first, [second]), make.new(None, second, [first])
+    old = make.new("0.6.0", first, [second])
+    new = make.new(None, second, [first])
     new.use_options(max_feature_level=5, election_timeout=5)  # so that the old node leads
     start_all([old, new])
     new.do("set", "k", 1)
@@ -317,7 +322,8 @@ def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
 def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> None:
     """Without the limit, the cluster goes to level 6, and new programs can use all that the old node has."""
     first, second = own_addresses(2)
-    old, new = make.new("0.6.0", first, [second]), make.new(None, second, [first])
+    old = make.new("0.6.0", first, [second])
+    new = make.new(None, second, [first])
     old.use_options(max_feature_level=5, election_timeout=5)  # so that the new node leads
     start_all([old, new])
     new.do("set", "k", 1)
@@ -337,7 +343,8 @@ def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
     """One node gets `discover=` with its upgrade, and the others in a second restart. Then the cluster replaces its
     killed leader with a standby, and survives another kill. Nobody runs a command, and no write is lost."""
     addresses = own_addresses(4)
-    nodes, standby = make.cluster(addresses[:3]), make.new(None, addresses[3])
+    nodes = make.cluster(addresses[:3])
+    standby = make.new(None, addresses[3])
     with Load(nodes) as load:
         nodes[0].discover(addresses, 3, replace_after=3)
         for node in nodes:
@@ -414,8 +421,11 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     """With `max_feature_level`, the way back stays open when nothing old is left. Meanwhile, connected programs of both
     releases get no error, and each of their writes is applied once."""
     make.secret = SECRET
-    addresses, previous, counts = own_addresses(3), old_release.sources(release), dict[str, int]()
-    nodes, level = make.cluster(addresses, release), EARLIER_LEVELS[release]
+    addresses = own_addresses(3)
+    previous = old_release.sources(release)
+    counts = dict[str, int]()
+    nodes = make.cluster(addresses, release)
+    level = EARLIER_LEVELS[release]
 
     def roll(tree: Path, *waits: Callable[[], None], **options: int) -> None:
         for node in nodes:
@@ -445,7 +455,8 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
     """With `max_feature_level`, an earlier release opens what this one has founded, restored or recovered."""
-    node, options = make.new(release), Options(max_feature_level=EARLIER_LEVELS[release])
+    node = make.new(release)
+    options = Options(max_feature_level=EARLIER_LEVELS[release])
     first = tmp_path / "first" if "restored" in how else node.path
     with ReplicatedDict(first, options=options) as d:
         d.set("large", "x" * 100_000, ttl=3600)
@@ -524,7 +535,8 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
 def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
     """A node from before 0.5.0 can't join, its command can't read the status, and both are told why."""
     (here, there) = own_addresses(2)
-    node, old = make.new(None, here), make.new(release, there)
+    node = make.new(None, here)
+    old = make.new(release, there)
     old.join(here)
     start_all([node])
     told = f"runs replidict {release}, .* talks to {OLDEST.version} and later: upgrade it"

@@ -84,7 +84,8 @@ def job(name: str, **options: Any) -> Job:
 @contextmanager
 def scheduler_with(store, paused=False):
     """A running scheduler, and the ids of the jobs that it has run."""
-    scheduler, ran = BackgroundScheduler(timezone="UTC"), queue.Queue[str]()
+    scheduler = BackgroundScheduler(timezone="UTC")
+    ran = queue.Queue[str]()
     scheduler.add_listener(lambda event: ran.put(event.job_id), EVENT_JOB_EXECUTED)
     scheduler.add_jobstore(store)
     scheduler.start(paused)
@@ -148,7 +149,8 @@ def test_jitter_is_kept(replidict_dict: Dict) -> None:
 def test_pickle_is_asked_for(replidict_dict: Dict) -> None:
     """A job that needs pickle is refused unless the store has `pickle=True`. Other stores neither read pickled jobs nor
     delete them."""
-    plain, pickling = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict, pickle=True)
+    plain = ReplidictJobStore(replidict_dict)
+    pickling = ReplidictJobStore(replidict_dict, pickle=True)
 
     class Own(DateTrigger):
         """A trigger that the application defines."""
@@ -202,7 +204,8 @@ def test_a_job_that_can_not_be_decoded_stops_no_other(caplog: pytest.LogCaptureF
 
 def test_a_job_that_can_not_be_decoded_is_tried_again() -> None:
     """While there is a job that can't be decoded, the scheduler looks for due jobs every minute."""
-    codec, later = Older(), dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
+    codec = Older()
+    later = dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
     with Cluster(1, codec=codec) as cluster:
         store = ReplidictJobStore(cluster[0])
         store.add_job(job("unknown here", next_run_time=later))
@@ -243,15 +246,18 @@ def test_a_job_that_can_no_longer_be_decoded_stops_no_other(fails: bool) -> None
 
 def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
     """A scheduler that has run a job changes its run time only if nobody else has, and restores no removed job."""
-    late, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
+    late = ReplidictJobStore(replidict_dict)
+    other = ReplidictJobStore(replidict_dict)
     for name in ("moved", "removed", "changed", "done", "as it was"):
         late.add_job(job(name))
     due = {each.id: each for each in late.get_due_jobs(NOW)}
     assert len(due) == 5
 
-    moved, changed = other.lookup_job("moved"), other.lookup_job("changed")
+    moved = other.lookup_job("moved")
+    changed = other.lookup_job("changed")
     assert moved is not None and changed is not None
-    moved.next_run_time, changed.args = NOW, ("new",)
+    moved.next_run_time = NOW
+    changed.args = ("new",)
     other.update_job(moved)
     other.update_job(changed)
     other.remove_job("removed")
@@ -272,7 +278,8 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
 
 def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
     """If a job runs while another process changes it, its new run time is kept, unless the change sets another one."""
-    leader, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
+    leader = ReplidictJobStore(replidict_dict)
+    other = ReplidictJobStore(replidict_dict)
     leader.add_job(job("it"))
     (due,) = leader.get_due_jobs(NOW)
     changed = other.lookup_job("it")
@@ -371,7 +378,8 @@ def test_only_a_running_scheduler_leads(replidict_dict):
 def test_a_scheduler_that_shuts_down_does_not_lead(replidict_dict):
     """While a scheduler waits for its last job to finish, another one runs the jobs."""
     with ThreadPoolExecutor(1) as pool, scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (first, _):
-        started, finish = threading.Event(), threading.Event()
+        started = threading.Event()
+        finish = threading.Event()
         first.add_jobstore("memory", "local")
         first.add_job(lambda: (started.set(), finish.wait()), jobstore="local", misfire_grace_time=None)
         try:

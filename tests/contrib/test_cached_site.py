@@ -24,7 +24,9 @@ from tests.support.serving import ROOT, Serve, all_closed, environment, leader_o
 
 pytestmark = pytest.mark.slow
 
-QUOTA, PAGE, USERS = int(os.environ.get("REPLIDICT_CACHE_MIB", "1")) * 2**20, 2**15, 4
+QUOTA = int(os.environ.get("REPLIDICT_CACHE_MIB", "1")) * 2**20
+PAGE = 2**15
+USERS = 4
 VISITS = QUOTA // PAGE // USERS
 """After this many visits of each user, the site has cached as much as its quota."""
 
@@ -33,7 +35,8 @@ VISITS = QUOTA // PAGE // USERS
 def gunicorn(nodes):
     """Run the site, and yield its URL."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, descriptor = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        descriptor = listener.fileno()
         server = subprocess.Popen(
             [sys.executable, *f"-m gunicorn -w 2 -t 120 -b fd://{descriptor} tests.contrib.cached_site".split()],
             cwd=ROOT,
@@ -51,7 +54,8 @@ def gunicorn(nodes):
 def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
     """No request fails, nobody is logged out, and no job is refused, although the dict holds only twice the quota."""
     free = free_addresses(6)
-    raft, http = free[:3], free[3:]
+    raft = free[:3]
+    http = free[3:]
     nodes = [
         Serve(tmp_path, f"n{n}", "--addr", raft[n], "--http", http[n], "--bootstrap", f"--max-dict-bytes={2 * QUOTA}",
               *(f"--peer={peer}" for peer in raft if peer != raft[n]))

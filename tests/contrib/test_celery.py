@@ -54,7 +54,8 @@ class Beats:
         self.now += timedelta(seconds=seconds)
         for beat in beats * 3:
             beat.tick()
-        sent, self.sent = self.sent, []
+        sent = self.sent
+        self.sent = []
         return sent
 
     def expire_sender(self):
@@ -69,7 +70,8 @@ def beats(tmp_path):
 
 def test_one_beat_sends_and_its_successor_carries_on(beats):
     """The interval counts from the last run, whoever sent it. A beat that is closed hands over at once."""
-    one, two = beats.start({"job": 60}), beats.start({"job": 60})
+    one = beats.start({"job": 60})
+    two = beats.start({"job": 60})
     assert beats.after(60, two) == [] and beats.after(0, one, two) == ["job"]
     one.close()
     assert beats.after(59, two) == [] and beats.after(1, two) == ["job"]
@@ -115,7 +117,8 @@ def pause_at(monkeypatch, d, method, meanwhile):
 )
 def test_a_paused_sender_repeats_nothing(beats, monkeypatch, method, seconds, by_successor, in_all):
     """When it wakes up, it sends its run only if the successor has sent neither that run nor a later one."""
-    one, two = beats.start({"job": 60}), beats.start({"job": 60})
+    one = beats.start({"job": 60})
+    two = beats.start({"job": 60})
     meanwhile = []
 
     def take_over():
@@ -137,7 +140,8 @@ def test_a_failed_claim_loses_no_run(beats, caplog, error, applied):
 
 def test_a_crontab_keeps_its_local_time(beats):
     """The successor sends at 09:00 in the app's time zone, although daylight saving time began after the last run."""
-    schedules, berlin = {"job": crontab(hour=9, minute=0)}, ZoneInfo("Europe/Berlin")
+    schedules = {"job": crontab(hour=9, minute=0)}
+    berlin = ZoneInfo("Europe/Berlin")
     runs = []
     for _ in range(3):
         beat = beats.start(schedules, timezone="Europe/Berlin")
@@ -210,7 +214,8 @@ def test_a_faulty_schedule_does_not_stop_the_others(beats, caplog):
 def test_a_sender_without_a_broker_claims_nothing_and_resigns(beats, caplog):
     """A beat that can reach the broker then sends the run."""
     [address] = free_addresses(1)
-    one, two = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//"), beats.start({"job": 60})
+    one = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//")
+    two = beats.start({"job": 60})
     assert beats.after(60, one) == [] and "can't reach the broker" in caplog.text
     assert beats.after(0, one, two) == ["job"]
 
@@ -218,7 +223,8 @@ def test_a_sender_without_a_broker_claims_nothing_and_resigns(beats, caplog):
 @pytest.fixture
 def connecting(monkeypatch):
     """A list of functions that are called with the broker's name whenever a beat connects to one in memory."""
-    hooks, establish = [], memory.Transport.establish_connection
+    hooks = []
+    establish = memory.Transport.establish_connection
 
     def hooked(transport):
         for hook in hooks:
@@ -232,7 +238,8 @@ def connecting(monkeypatch):
 
 def test_a_beat_fails_over_to_another_broker_and_stays_there(beats, connecting):
     """So do Celery's own scheduler and its workers."""
-    tried, down = [], {"a", "b"}
+    tried = []
+    down = {"a", "b"}
 
     def connect(name):
         tried.append(name)
@@ -251,7 +258,8 @@ def test_a_beat_that_is_replaced_while_it_connects_still_sends(beats, connecting
     beat = beats.start({"a": 60, "b": 60})
 
     def replace(_):
-        beats.d[SENDER], beat._renew_at = "another beat", 0
+        beats.d[SENDER] = "another beat"
+        beat._renew_at = 0
 
     connecting.append(replace)
     assert beats.after(60, beat) == ["a", "b"]
@@ -260,7 +268,8 @@ def test_a_beat_that_is_replaced_while_it_connects_still_sends(beats, connecting
 def test_a_broker_that_fails_while_sending_costs_one_run(beats, caplog):
     """That run may have arrived, so it is not repeated. The other runs that are due are not claimed in that tick."""
     beat = beats.start({"a": 60, "b": 60})
-    working, beat.app.send_task = beat.app.send_task, lambda *args, **options: 1 / 0
+    working = beat.app.send_task
+    beat.app.send_task = lambda *args, **options: 1 / 0
     beats.after(60)
     beat.tick()
     beat.app.send_task = working

@@ -41,7 +41,9 @@ class Beat:
     """A Celery process with its own folder."""
 
     def __init__(self, folder, setting, command=("beat", "-S", SCHEDULER)):
-        self.folder, self.setting, self.command = folder, setting, command
+        self.folder = folder
+        self.setting = setting
+        self.command = command
         for name in ("sent", "unused"):
             (folder / name).mkdir(parents=True)
         self.start()
@@ -101,7 +103,8 @@ def test_the_sender_is_killed_and_paused_again_and_again(tmp_path):
         sender, _ = first_to_send(beats, time.time())
         faults = [signal.SIGKILL, signal.SIGSTOP] * 3 + [signal.SIGTERM]
         for fault in faults:
-            failed, at = sender, time.time()
+            failed = sender
+            at = time.time()
             standbys = failed.logged("stands by")
             failed.process.send_signal(fault)
             sender, seconds = first_to_send([beat for beat in beats if beat is not failed], at)

@@ -115,7 +115,8 @@ def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkey
     monkeypatch.setattr(ReplicatedDict, "connect", connect)
     # Each has a dict of its own, because their lists of addresses differ.
     in_a_loop = storage_from_string(f"async+replidict://?connect={address}")
-    store, cache = ReplidictStore(connect=[address] * 2), ReplidictCache(connect=[address] * 3)
+    store = ReplidictStore(connect=[address] * 2)
+    cache = ReplidictCache(connect=[address] * 3)
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.conf.beat_replidict = {"connect": [address] * 4, "ttl": 2}
     beat = Scheduler(app)

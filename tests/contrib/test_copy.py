@@ -102,7 +102,8 @@ def test_an_embedded_node_has_everything(tmp_path, make):
 def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch):
     """That includes adapters that are created after it was opened. Their reads then outlast an outage."""
     monkeypatch.setattr(opened, "GRACE", 0)
-    sessions, pages = ReplidictCache(connect=address), ReplidictCache(connect=address, prefix="p/", linearizable=False)
+    sessions = ReplidictCache(connect=address)
+    pages = ReplidictCache(connect=address, prefix="p/", linearizable=False)
     sessions.set("session", 1)
     first = sessions._opener()
     pages.set("page", 2)
@@ -155,7 +156,8 @@ def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address
 
 
 def test_very_many_keys_and_large_values(d):
-    cache, values = ReplidictCache(d), {f"{number:0200}": number for number in range(3000)}
+    cache = ReplidictCache(d)
+    values = {f"{number:0200}": number for number in range(3000)}
     values |= {f"large {number}": "x" * 2**21 for number in range(4)}
     cache.set_many(values)
     assert cache.get_many(*values) == list(values.values())
@@ -174,7 +176,8 @@ def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
     async def in_a_loop(registry):
         return waiting(registry)
 
-    registry, of_aio = registry_of(d), registry_of(d.aio)
+    registry = registry_of(d)
+    of_aio = registry_of(d.aio)
     assert waiting(registry) == registry.get_sample_value("replidict_keys") == 1
     wait_until(lambda: asyncio.run(in_a_loop(of_aio)) == 1, "a scrape has the counts")
     node.close()

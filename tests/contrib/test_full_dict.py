@@ -38,7 +38,9 @@ def test_django_fails_as_with_memcached(small, caplog):
 
 def test_a_django_session_is_not_lost_silently(small):
     """Unless the database has it, too."""
-    cache, only, also = django_cache(small), "django.contrib.sessions.cacheid", "django.contrib.sessions.cached_dbid"
+    cache = django_cache(small)
+    only = "django.contrib.sessions.cacheid"
+    also = "django.contrib.sessions.cached_dbid"
     cache.set_many({only: 1, also: 1})
     for write, key in ((cache.set, only), (cache.add, only + "2")):
         with pytest.raises(DictFull):
@@ -69,7 +71,8 @@ def test_an_entry_without_room_for_its_deadline_is_added(small):
 )
 def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, result):
     """The outdated value is removed, and the call's other values are stored. Only a session raises the error."""
-    cache, huge = make(small), bytes(QUICK.max_value_bytes + 1)
+    cache = make(small)
+    huge = bytes(QUICK.max_value_bytes + 1)
     cache.set_many({"b": "outdated", session: "kept"})
     assert cache.set_many({"a": 1, "b": huge, "c": 3}) == result and not cache.add("b", huge)
     with pytest.raises(EncodingError, match=r"^a value .*max_value_bytes"):

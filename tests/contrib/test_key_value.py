@@ -54,8 +54,10 @@ VALUES: list[Any] = [
 
 def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
     """A random call. Any two stores with the same content must return the same."""
-    collection, keys = draw.choice(COLLECTIONS), draw.choices(KEYS, k=draw.randrange(4))
-    key, value = draw.choice(KEYS), draw.choice(VALUES)
+    collection = draw.choice(COLLECTIONS)
+    keys = draw.choices(KEYS, k=draw.randrange(4))
+    key = draw.choice(KEYS)
+    value = draw.choice(VALUES)
     ttl = draw.choice([None, None, 1000, 0, -1, True])
 
     async def rounded(found: Awaitable[list[tuple[Any, float | None]]]) -> object:
@@ -67,7 +69,8 @@ def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
 
     async def first(store: Any) -> object:
         """Only counts the keys, because each store decides which ones come first."""
-        some, limit = await store.keys(collection, limit=2), len(await store.keys(collection, limit=0))
+        some = await store.keys(collection, limit=2)
+        limit = len(await store.keys(collection, limit=0))
         return len(some), limit
 
     async def sorted_keys(store: Any) -> object:
@@ -101,7 +104,8 @@ def test_random_calls_do_what_they_do_to_a_memory_store(replidict_dict: Dict) ->
     draw = random.Random(7)
 
     async def compare() -> None:
-        ours, theirs = ReplidictStore(replidict_dict), MemoryStore()
+        ours = ReplidictStore(replidict_dict)
+        theirs = MemoryStore()
         for number in range(600):
             call = random_call(draw)
             assert await outcome(call, ours) == await outcome(call, theirs), number
@@ -148,7 +152,8 @@ def test_any_machine_goes_on(replidict_cluster: Cluster) -> None:
     async def main() -> None:
         stores = [ReplidictStore(d) for d in replidict_cluster]
         for number in range(60):
-            here, there = stores[number % 3], stores[(number + 1) % 3]
+            here = stores[number % 3]
+            there = stores[(number + 1) % 3]
             await here.put("session", {"calls": number})
             assert await there.get("session") == {"calls": number}
 

@@ -89,7 +89,8 @@ def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
 def test_keys_do_not_collide(replidict_dict: Dict) -> None:
     """Storages with different prefixes, different kinds of windows and other keys in the dict don't interfere."""
     replidict_dict["mine"] = 1
-    first, second = ReplidictStorage(d=replidict_dict), ReplidictStorage(d=replidict_dict, prefix="second/")
+    first = ReplidictStorage(d=replidict_dict)
+    second = ReplidictStorage(d=replidict_dict, prefix="second/")
     assert (first.incr("a", 60), second.incr("a", 60), first.incr("a", 60)) == (1, 1, 2)
     assert first.acquire_entry("a", 1, 60)
     assert (first.get("a"), first.reset(), first.get("a"), second.get("a")) == (2, 2, 0, 1)

@@ -25,7 +25,8 @@ both = pytest.mark.parametrize("cache_in", [django_cache, cachelib.ReplidictCach
 def test_old_entries_make_room(tmp_path, cache_at):
     """Other caches keep theirs. An entry that is larger than the quota is dropped, and leaves no outdated value."""
     url = f"replidict://{tmp_path}?share=false&timeout=60"
-    pages, other = cache_at(f"{url}&prefix=pages/&max_bytes=4KiB"), cache_at(url)
+    pages = cache_at(f"{url}&prefix=pages/&max_bytes=4KiB")
+    other = cache_at(url)
     other.set("a", PAGE)
     assert pages.add("a", PAGE)
     for key in "bcd":

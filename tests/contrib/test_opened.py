@@ -112,7 +112,8 @@ each_cache = pytest.mark.parametrize("cache", [of_cachelib, of_django])
 @each_cache
 def test_nothing_is_unpickled_that_was_stored_without(cache: Callable[..., Any], tmp_path: Path) -> None:
     """A cache with pickle never unpickles bytes that were stored by a cache without it."""
-    plain, pickling = cache(tmp_path), cache(tmp_path, pickle=True)
+    plain = cache(tmp_path)
+    pickling = cache(tmp_path, pickle=True)
     pickled = pickle.dumps(print)
     for value in (pickled, b"!" + pickled, bytearray(pickled)):
         plain.set("form", value)

@@ -82,7 +82,8 @@ def renew(dcs, lsn=None):
 
 
 def test_another_patroni_reads_all_that_one_has_written(client):
-    a, b = client("a"), client("b")
+    a = client("a")
+    b = client("b")
     assert b.get_cluster().is_empty()
     assert a.initialize() and not b.initialize()
     assert b.get_cluster().initialize == ""
@@ -102,7 +103,8 @@ def test_another_patroni_reads_all_that_one_has_written(client):
 
 
 def test_only_its_holder_renews_or_deletes_the_leader_key(client):
-    a, b = client("a"), client("b")
+    a = client("a")
+    b = client("b")
     assert a.attempt_to_acquire_leader() and not b.attempt_to_acquire_leader()
     leader = b.get_cluster().leader
     assert not renew(b) and not b.delete_leader(leader)
@@ -111,7 +113,8 @@ def test_only_its_holder_renews_or_deletes_the_leader_key(client):
 
 
 def test_a_hung_patroni_loses_its_keys_although_its_process_lives(cluster, client):
-    a, b = client("a"), client("b")
+    a = client("a")
+    b = client("b")
     assert a.attempt_to_acquire_leader() and a.touch_member({})
     cluster.clock.advance(400)
     assert renew(a)
@@ -192,7 +195,8 @@ def test_only_the_scope_is_copied_by_default(client, section, prefixes):
 def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
     """Otherwise a primary would still be waiting for them when its leader key expires."""
     monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
-    a, timeouts = start("a", **MEMBER, loop_wait=10, retry_timeout=10), []
+    a = start("a", **MEMBER, loop_wait=10, retry_timeout=10)
+    timeouts = []
 
     def fail(self, key, value, *, timeout, **_):
         timeouts.append(timeout)
@@ -230,12 +234,14 @@ def test_without_a_majority_calls_fail_after_the_current_retry_timeout(start):
 
 
 def test_only_changed_values_wake_patroni(cluster, client, monkeypatch):
-    a, b = client("a"), client("b")
+    a = client("a")
+    b = client("b")
     assert a.attempt_to_acquire_leader()
     assert a.watch(None, 60) and b.watch(None, 60)
 
     # The watching threads look at changes in order. When one has seen this key, it has dealt with all earlier ones.
-    seen, is_urgent = [], ReplidictDCS._is_urgent
+    seen = []
+    is_urgent = ReplidictDCS._is_urgent
     monkeypatch.setattr(ReplidictDCS, "_is_urgent", lambda dcs, e: seen.append(e.key) or is_urgent(dcs, e))
 
     def woken():
@@ -267,7 +273,9 @@ def test_a_reload_applies_the_ttl_at_once_and_reports_what_needs_a_restart(clust
 
 
 def test_citus_groups_and_scopes_are_separate(cluster, client):
-    coordinator, worker, other = client("c", group=0), client("w", group=1), client("o", scope="test2")
+    coordinator = client("c", group=0)
+    worker = client("w", group=1)
+    other = client("o", scope="test2")
     assert all(dcs.attempt_to_acquire_leader() for dcs in (coordinator, worker, other))
     seen = coordinator.get_cluster()
     assert (seen.leader.name, {group: each.leader.name for group, each in seen.workers.items()}) == ("c", {1: "w"})

@@ -111,7 +111,8 @@ def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
         for number in range(count):
             d[f"{prefix}{number}"] = bytes(size)
     found = {name: samples for name, (_, _, samples) in collected(d).items()}
-    strict, cache = {"prefix": '"strict"\n', "evict": "false"}, {"prefix": "a/", "evict": "true"}
+    strict = {"prefix": '"strict"\n', "evict": "false"}
+    cache = {"prefix": "a/", "evict": "true"}
     assert found["replidict_quota_used_bytes"] == [(strict, 873), (cache, 986)]
     assert found["replidict_quota_max_bytes"] == [(strict, 1000), (cache, 1000)]
     assert found["replidict_quota_evicted"] == [(strict, 0), (cache, 2)]
@@ -142,7 +143,8 @@ def test_the_leader_exports_its_round_trips(tmp_path, share):
         return {each.labels["peer"] for each in samples if each.name == "replidict_peer_round_trip_seconds"}
 
     def is_right(node):
-        status, timed = node.status(), {each.address for each in node.members() if each.round_trip}
+        status = node.status()
+        timed = {each.address for each in node.members() if each.round_trip}
         followers = {status.address, *status.peers} - {status.leader}
         return timed == followers and exported(node) == (followers if status.is_leader else set())
 

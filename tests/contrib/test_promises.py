@@ -100,7 +100,8 @@ def write_everywhere(d):
 
 def reads_of(d, **arguments):
     """All reads that can be made local. Each returns whether it sees the effects of `write_everywhere`."""
-    django, cachelib = django_cache(d, **arguments), ReplidictCache(d, **arguments)
+    django = django_cache(d, **arguments)
+    cachelib = ReplidictCache(d, **arguments)
     store = partial(ReplidictStore, d, **arguments)  # a store belongs to one event loop at a time
     reads = {
         "django get": lambda: django.get("new"),
@@ -162,7 +163,8 @@ def test_each_read_is_one_request(uncopied, monkeypatch):
     """The answer includes the deadlines."""
     _, d = uncopied
     write_everywhere(d)
-    asked, submit = [], copy_of(d).reads.submit
+    asked = []
+    submit = copy_of(d).reads.submit
     monkeypatch.setattr(copy_of(d).reads, "submit", lambda read: asked.append(read) or submit(read))
     names = ["new", *map(str, range(100)), "x" * 200]
     reads = reads_of(d) | {
@@ -232,7 +234,8 @@ def test_limits_take_names_of_any_length(narrow):
 
 def test_collections_and_jobs_take_names_of_any_length(narrow):
     """A collection of py-key-value and a job of APScheduler may have very long names, too."""
-    store, scheduler = ReplidictStore(narrow), scheduler_on(narrow)
+    store = ReplidictStore(narrow)
+    scheduler = scheduler_on(narrow)
     for name in LONG:
         asyncio.run(store.put(name, {}, collection=name))
         assert asyncio.run(store.get(name, collection=name)) == {}
@@ -337,7 +340,8 @@ def test_counters_start_again_after_downtime(replidict_dict, downtime):
 @pytest.mark.parametrize("replidict_dict", [("own", 5)], indirect=True)
 def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, monkeypatch):
     """If a counter expires just before an increment is applied, the new counter has a deadline, too."""
-    cache, increment = ReplidictCache(replidict_dict, default_timeout=600), ReplicatedDict.increment
+    cache = ReplidictCache(replidict_dict, default_timeout=600)
+    increment = ReplicatedDict.increment
     cache.inc("visits")
     monkeypatch.setattr(ReplicatedDict, "increment", lambda d, *a, **named: d.clear() or increment(d, *a, **named))
     assert cache.inc("visits") == 1
@@ -383,7 +387,8 @@ def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dic
 
 def test_an_entry_is_one_key_and_one_write(d, downtime, monkeypatch):
     """That holds for `set`, `touch` and `add`, even if `add` replaces an overdue entry."""
-    cache, writes = django_cache(d), []
+    cache = django_cache(d)
+    writes = []
     monkeypatch.setattr(copy_of(d).proposals, "intercept", writes.append)
     cache.set("k", 1, 600)
     assert cache.touch("k", 900)
@@ -421,7 +426,8 @@ def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
         assert ReplidictCache(d).inc("visits") == 1 and len(d.sub(DEADLINES)) == 6
     with ReplicatedDict(tmp_path, timeout=60) as d:
         wait_until(lambda: d.status().feature_level >= 6, "the upgrade")
-        cache, second_keys = django_cache(d), dict(d.sub(DEADLINES))
+        cache = django_cache(d)
+        second_keys = dict(d.sub(DEADLINES))
         assert [*cache.get_many(names)] == names and ReplidictCache(d).inc("visits") == 2
         assert cache.touch("touched", 7200) and not cache.add("added", 2)
         downtime(3600)

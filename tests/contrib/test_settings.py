@@ -97,7 +97,9 @@ def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
         for name, text in {"secret": SECRET, "token": node.create_token("all", write="")}.items():
             url = f"replidict://?connect={node.status().address}&{name}_file={tmp_path / name}&timeout="
-            storage, one, other = ReplidictStorage(url + "50"), ReplidictCache(url + "50"), ReplidictCache(url + "40")
+            storage = ReplidictStorage(url + "50")
+            one = ReplidictCache(url + "50")
+            other = ReplidictCache(url + "40")
             with pytest.raises(SecurityError, match=f"`{name}_file`: can't read {tmp_path}"):
                 one.get("key")
             (tmp_path / name).write_text(text + "\n")

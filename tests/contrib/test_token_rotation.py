@@ -58,7 +58,9 @@ class Site:
         self.master = subprocess.Popen(command, cwd=folder, env=variables, pass_fds=[listener.fileno()])
         stack.callback(self.master.wait, 60)
         stack.callback(self.master.terminate)
-        self.requests, self._flags, self._over = 0, {}, threading.Event()
+        self.requests = 0
+        self._flags = {}
+        self._over = threading.Event()
         self._visiting = stack.enter_context(ThreadPoolExecutor(1)).submit(self._visit, listener.getsockname())
         stack.callback(self._over.set)
 

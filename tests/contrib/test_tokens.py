@@ -68,7 +68,8 @@ def use_cachelib(url):
 
 
 def use_limits(url):
-    storage, limit = ReplidictStorage(url), parse("1/day")
+    storage = ReplidictStorage(url)
+    limit = parse("1/day")
     assert storage.check() and "rdt_" not in f"{storage!r} {storage._opener._source!r}"
     for strategy in STRATEGIES.values():
         assert all(strategy(storage).hit(limit, strategy.__name__, key) for key in KEYS)
@@ -209,9 +210,13 @@ def test_clear_needs_the_right_to_do_it(node, tmp_path):
 
 def test_no_session_id_is_shown(node, tmp_path, caplog):
     """Neither an error, nor its causes, nor the node's log has a part of the id. The error names the prefixes."""
-    session, url = "qz" * 16, url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
-    for_django, cache, store = django.ReplidictCache(url, {}), ReplidictCache(url), ReplidictStore(url)
-    allowed, shown = ReplidictCache(url, prefix="a/"), []
+    session = "qz" * 16
+    url = url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
+    for_django = django.ReplidictCache(url, {})
+    cache = ReplidictCache(url)
+    store = ReplidictStore(url)
+    allowed = ReplidictCache(url, prefix="a/")
+    shown = []
     for call in (
         for_django.get, for_django.touch, for_django.incr, for_django.delete, cache.get, cache.has, cache.inc,
         lambda key: for_django.add(key, 1),
@@ -244,7 +249,8 @@ def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
     """No call of a cache, a store or a rate limit fails or counts twice. Beat also waits for a file that is late."""
     url = url_with(node, tmp_path, node.create_token("0", write=""))
     by_function = {"connect": node.status().address, "token": lambda: (tmp_path / "token").read_text()}
-    cache, storage = ReplidictCache(**by_function), AsyncReplidictStorage(url, timeout=60)
+    cache = ReplidictCache(**by_function)
+    storage = AsyncReplidictStorage(url, timeout=60)
     beat = Scheduler(Celery(broker="memory://", set_as_current=False, changes={"beat_replidict": url + "&ttl=1"}))
     for number in range(1, 4):
         assert cache.inc("n") == asyncio.run(storage.incr("n", 600)) == number
@@ -312,7 +318,8 @@ def test_an_adapter_without_rights_does_not_stop_the_others(node, tmp_path):
 def test_a_call_runs_again_if_another_has_reconnected_first(node, tmp_path):
     """The other call, as of another thread, closes the dict that this one has already chosen."""
     url = url_with(node, tmp_path, node.create_token("old", write=""))
-    cache, other = ReplidictCache(url), ReplidictCache(url)
+    cache = ReplidictCache(url)
+    other = ReplidictCache(url)
     cache.set("key", 1)
     url_with(node, tmp_path, node.create_token("new", write=""))
     cache._stored = lambda value: (node.revoke_token("old"), other.get("key"), value)[-1]

@@ -184,7 +184,8 @@ def test_a_coordinator_stops_though_its_heartbeats_fail(tmp_path: Path) -> None:
 
 def test_names_are_any_bytes(start: Start) -> None:
     """Groups, members and locks can have any bytes as names, and none is confused with another."""
-    here, there = start(b"a/b\xff"), start(b"%2F")
+    here = start(b"a/b\xff")
+    there = start(b"%2F")
     for group in (b"g", b"g/a", b"g%2Fa", b"\x00\xff/", "grün".encode()):
         here.create_group(group).get()
         here.join_group(group).get()
@@ -198,7 +199,8 @@ def test_names_are_any_bytes(start: Start) -> None:
 
 def test_locks_take_every_name_and_timeout(here):
     """Locks and elections may have very long names, and a timeout may be over already, or infinite."""
-    name, elected = b"\xff" * 70_000, []
+    name = b"\xff" * 70_000
+    elected = []
     assert here.get_lock(name).acquire(timeout=float("inf")) and here.get_lock(name + b"!").acquire(timeout=30)
     assert not here.get_lock(name).acquire(timeout=-0.5)
     here.watch_elected_as_leader(name[:2000], elected.append)
@@ -220,7 +222,8 @@ def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
         each.join_group(b"group").get()
         assert b"0" in each.get_members(b"group").get()
     for number in range(20):  # each one sees immediately what another has done
-        here, there = (a, b, c)[number % 3], (a, b, c)[(number + 1) % 3]
+        here = (a, b, c)[number % 3]
+        there = (a, b, c)[(number + 1) % 3]
         here.create_group(b"%d" % number).get()
         there.join_group(b"%d" % number).get()
     lock = b.get_lock(b"lock")

@@ -43,7 +43,8 @@ def test_a_closed_dict_has_a_status(tmp_path, kind, used):
 def test_the_status_of_an_unused_dict_does_not_need_its_node(tmp_path):
     """If the node process hangs before its first report, the status names the node, and shows no leader."""
     with ReplicatedDict(tmp_path / "d", share=True) as first, ReplicatedDict(tmp_path / "d", share=True) as unused:
-        node_id, pid = first.status().node_id, runner_of(first)._node_pid
+        node_id = first.status().node_id
+        pid = runner_of(first)._node_pid
         os.kill(pid, signal.SIGSTOP)
         try:
             status = unused.status()

@@ -31,7 +31,8 @@ def test_writes_are_counted_where_they_happened(steps: list[tuple[float, int]]) 
     """Each write is counted once, in the interval in which it was applied. Writes older than five minutes are
     forgotten."""
     clock = Clock()
-    statistics, revision = Statistics(clock), 0
+    statistics = Statistics(clock)
+    revision = 0
     model: dict[int, int] = {}
     for passed, writes in steps:
         clock.now += passed

@@ -118,7 +118,9 @@ class Reader:
     """A cursor, and what it must read."""
 
     def __init__(self, world: World, interest: Interest, after: int) -> None:
-        self.world, self.interest, self.last = world, interest, after
+        self.world = world
+        self.interest = interest
+        self.last = after
         self.woken = True
         self.ahead = after > world.history.newest
         self.cursor = Cursor(world.history, interest, self._wake, after)
@@ -131,7 +133,8 @@ class Reader:
         assert lost or self.ahead, f"{self.interest} at {self.last}: {error}"
         assert error.oldest == self.world.history.oldest and error.current == self.world.machine.revision
         assert self.woken
-        self.last, self.ahead = error.current, False
+        self.last = error.current
+        self.ahead = False
         self.cursor.restart(self.last)
 
     def read(self) -> bool:
@@ -261,7 +264,8 @@ def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
 
 def test_large_values_replace_many_small_changes() -> None:
     """However many small changes have to be dropped for them, the history exceeds its bytes by one change at most."""
-    count, size = 10 * DROP_AT_ONCE, 1 << 20
+    count = 10 * DROP_AT_ONCE
+    size = 1 << 20
     world = World(count, 4 * size, count)
     for first in range(0, count, 100):
         world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
@@ -288,7 +292,8 @@ def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
 
 def test_watchers_are_woken_in_order() -> None:
     """One change wakes watchers in the order in which they began to wait, so that a simulation can be replayed."""
-    world, woken = World(100, 1 << 20, 1_000), list[int]()
+    world = World(100, 1 << 20, 1_000)
+    woken = list[int]()
     for number in range(50):
         Cursor(world.history, Interest(), partial(woken.append, number), 0)
     world.batch([put("k", 1)])

@@ -97,7 +97,8 @@ class Shell:
         self._process.stdin.write(
             f"{{ {command}\n}} </dev/null 2>&1; s=$?; printf '\\n{MARK}\\n'; (exit $s)\n".encode()
         )
-        output, deadline = b"", time.monotonic() + 120
+        output = b""
+        deadline = time.monotonic() + 120
         with selectors.DefaultSelector() as selector:
             selector.register(self._process.stdout, selectors.EVENT_READ)
             while not output.endswith(f"\n{MARK}\n".encode()):
@@ -160,7 +161,8 @@ def check(path: Path, directory: Path) -> None:
 def rewrite(path: Path) -> None:
     """Run a page on its own ports, and replace each output on it that has another form now."""
     page = path.read_text()
-    pieces, at = [], 0
+    pieces = []
+    at = 0
     ports = {port: port for step in steps_of(page) for port in PORT.findall(step.command)}
     with tempfile.TemporaryDirectory() as directory, closing(Shell(Path(directory), ports)) as bash:
         for step in steps_of(page):

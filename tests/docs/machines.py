@@ -88,7 +88,9 @@ class Machine(Server):
     """A machine and its container."""
 
     def __init__(self, root: Path, number: int) -> None:
-        self.name, self.number, self.root = NAMES[number - 1], number, root
+        self.name = NAMES[number - 1]
+        self.number = number
+        self.root = root
         self.address = ""
         self._starts = 0
         self._running: list[subprocess.Popen[bytes]] = []  # the proxy that publishes the ports, and the node
@@ -113,7 +115,8 @@ class Machine(Server):
     def start(self, machines: list[Machine]) -> None:
         """Start a new container, whose address differs from that of the last one."""
         self._starts += 1
-        container, inside = f"{self.name}-container", f"172.17.{self.number}.{self._starts + 1}"
+        container = f"{self.name}-container"
+        inside = f"172.17.{self.number}.{self._starts + 1}"
         ip(f"-n {container} addr flush dev eth0")
         ip(f"-n {container} addr add {inside}/24 dev eth0")
         ip(f"-n {container} link set eth0 up")
@@ -160,7 +163,8 @@ def ready(machines: Iterable[Server]) -> None:
 @contextmanager
 def load(machines: Iterable[Server]) -> Iterator[list[str]]:
     """Write new keys through the machines in turn. Yields the list of the keys that were acknowledged."""
-    acknowledged, over = list[str](), threading.Event()
+    acknowledged = list[str]()
+    over = threading.Event()
 
     def write() -> None:
         for number, machine in enumerate(cycle(machines)):

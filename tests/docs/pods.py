@@ -32,7 +32,10 @@ _numbers = count(1)
 
 class Pod(Server):
     def __init__(self, root: Path, name: str, network: str) -> None:
-        self.root, self.name, self.address, self._network = root, name, "", network
+        self.root = root
+        self.name = name
+        self.address = ""
+        self._network = network
         (root / name).mkdir()
 
     def schedule(self) -> None:
@@ -66,7 +69,8 @@ def main(root: Path, old_sources: Path | None = None) -> None:
     make_bridge(f"{network}254")
     certified = [f"{name}.{SERVICE}" for name in NAMES]
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *certified], check=True)
-    hosts, pods = Hosts(root / "hosts"), [Pod(root, name, network) for name in NAMES]
+    hosts = Hosts(root / "hosts")
+    pods = [Pod(root, name, network) for name in NAMES]
 
     def start(some: list[Pod], sources: Path | None = None) -> None:
         for pod in some:

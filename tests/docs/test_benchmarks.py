@@ -193,7 +193,8 @@ def test_a_run_replaces_only_its_own_results(tmp_path: Path) -> None:
     file.write_text(page.RESULTS.read_text())
     command = [sys.executable, "-m", "benchmarks", "--quick", "anatomy", "--json", str(file), "--without", "raft"]
     subprocess.run(command, cwd=ROOT, capture_output=True, timeout=120, check=True)
-    before, after = load(page.RESULTS), load(file)
+    before = load(page.RESULTS)
+    after = load(file)
     assert [name for name in before if after[name] != before[name]] == ["anatomy"]
 
 
@@ -206,7 +207,8 @@ def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> Non
 
 def test_the_page_shows_the_saved_results() -> None:
     """docs/reference/benchmarks.md has every table once, with the saved figures. A default run renews all of them."""
-    text, saved = page.PAGE.read_text(), load(page.RESULTS)
+    text = page.PAGE.read_text()
+    saved = load(page.RESULTS)
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
     published = {each.name for each in BENCHMARKS if each.by_default}

@@ -61,8 +61,10 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
     assert made[0] == made[1]
     assert {stat.S_IMODE(file.stat().st_mode) for file in secrets.glob("*.key")} == {0o600}
 
-    raft, http = ports(3), ports(3)
-    nodes, settings = [], dict[str, str]()
+    raft = ports(3)
+    http = ports(3)
+    nodes = []
+    settings = dict[str, str]()
     for number, name in enumerate(NODES):
         command = on_loopback(SERVICES[name]["command"], tmp_path, raft)
         command = command.replace("0.0.0.0:8001", f"127.0.0.1:{http[number]}").replace("/data/", f"{tmp_path}/{name}/")
@@ -167,7 +169,8 @@ def test_containers_and_compose_file_agree() -> None:
 def test_the_image_gets_what_it_needs_and_no_secret():
     """The build's context has every file that the wheel and the Containerfile need. `make release` builds from it."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    project, wheel = settings["project"], settings["tool"]["hatch"]["build"]["targets"]["wheel"]
+    project = settings["project"]
+    wheel = settings["tool"]["hatch"]["build"]["targets"]["wheel"]
     needed = ["pyproject.toml", project["readme"], *project["license-files"], *wheel["force-include"]]
     needed += [f"{package}/__init__.py" for package in wheel["packages"]]
     needed += re.findall(r"^COPY (\w\S*)", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
@@ -237,8 +240,10 @@ def test_pods_know_each_other() -> None:
     name that the service gives it, and has a certificate for it. The services and the disruption budget select these
     pods, and the budget keeps a majority running."""
     found = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in RESOURCES}
-    nodes, budget = found["StatefulSet", "replidict"], found["PodDisruptionBudget", "replidict"]
-    pod, labels = nodes["template"]["spec"], nodes["template"]["metadata"]["labels"]
+    nodes = found["StatefulSet", "replidict"]
+    budget = found["PodDisruptionBudget", "replidict"]
+    pod = nodes["template"]["spec"]
+    labels = nodes["template"]["metadata"]["labels"]
     [container] = pod["containers"]
     settings = {each["name"]: each.get("value", "") for each in container["env"]}
     names = [f"replidict-{number}" for number in range(nodes["replicas"])]

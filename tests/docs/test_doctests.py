@@ -152,7 +152,8 @@ def test_a_docstring_begins_with_a_sentence(name: str) -> None:
 @pytest.mark.parametrize("name", [name for name, each in METHODS.items() if inspect.isfunction(each)])
 def test_a_method_says_what_goes_in_and_out(name: str) -> None:
     """A docstring explains all parameters in order, the errors, and the result unless the first line does."""
-    method, sections = METHODS[name], sections_of(METHODS[name])
+    method = METHODS[name]
+    sections = sections_of(METHODS[name])
     assert named_in(sections.get("Args", "")) == arguments_of(method)
     begins = re.search(r"\breturn\b", sections[""].strip().split("\n")[0], re.IGNORECASE)
     assert inspect.signature(method).return_annotation == "None" or "Returns" in sections or begins

@@ -27,7 +27,8 @@ class Load:
     """Users and agents, which send requests to any host, and try again if it fails."""
 
     def __init__(self, hosts: list[Host], http: httpx2.AsyncClient) -> None:
-        self._hosts, self._http = hosts, http
+        self._hosts = hosts
+        self._http = http
         self._over = False
         self._notes = 0
         self.greeted = Counter[str]()
@@ -35,7 +36,8 @@ class Load:
 
     async def agent(self) -> None:
         """Add one note after another. Each answer must contain all notes that an earlier one contained."""
-        session, seen = None, list[str]()
+        session = None
+        seen = list[str]()
         while not self._over:
             await asyncio.sleep(PAUSE)
             try:
@@ -77,7 +79,8 @@ class Load:
 
     async def goes_on(self) -> None:
         """Wait until there are new notes and new users."""
-        notes, users = self._notes + 4, len(self.greeted) + 4
+        notes = self._notes + 4
+        users = len(self.greeted) + 4
         async with asyncio.timeout(60):
             while self._notes < notes or len(self.greeted) < users:
                 await asyncio.sleep(0.05)

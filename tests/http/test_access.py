@@ -193,7 +193,8 @@ def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
 
 def test_a_token_cannot_take_all_threads():
     """Of the places in a pool, it leaves some to another token and to the port's own."""
-    bulkhead, proceed = limits.Bulkhead("test", 1, 3), threading.Event()
+    bulkhead = limits.Bulkhead("test", 1, 3)
+    proceed = threading.Event()
 
     async def call(token_id):
         acting_for.set(token_id)
@@ -222,7 +223,8 @@ def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
 def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
     """At the limit, its requests get 503 and its watches end. Others are served, and so is it once it has read."""
     monkeypatch.setattr(limits, "UNREAD_MAX", 1024 * 1024)
-    token, other = d.create_token("app", read=""), d.create_token("other", read="")
+    token = d.create_token("app", read="")
+    other = d.create_token("other", read="")
     d.update({"large": (large := ["\0" * 3_000_000]), "small": 1})  # as JSON, it is more than a socket buffers
     asking = f"GET /kv/large HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n".encode()
     with (
@@ -247,7 +249,10 @@ def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, pa
     """JSON counts as what it may become. Of any size, one body fits, and the port's own token is still served."""
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
     monkeypatch.setattr(app, "Bodies", lambda _: limits.Bodies(1000))
-    body, token, written, waiting = '{"operations": []}'.ljust(200), d.create_token("app", write=""), app._written, []
+    body = '{"operations": []}'.ljust(200)
+    token = d.create_token("app", write="")
+    written = app._written
+    waiting = []
     proceed = threading.Event()
 
     async def held_up(write):

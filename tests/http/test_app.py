@@ -31,7 +31,8 @@ from tests.support.http import client as client
 def test_bodies_are_text_or_bytes(d: Dict, client: TestClient) -> None:
     """A UTF-8 body is stored as a str. Any other body is stored as bytes, and so is one that is sent as
     application/octet-stream. GET returns the same bytes."""
-    form, stream = "application/x-www-form-urlencoded", "Application/Octet-Stream; x=y"
+    form = "application/x-www-form-urlencoded"
+    stream = "Application/Octet-Stream; x=y"
     for body, sent_as, kind, content_type in (
         (b"distributed", form, str, "text/plain; charset=utf-8"),
         (b"", form, str, "text/plain; charset=utf-8"),
@@ -607,7 +608,8 @@ def test_metrics(d: Dict, client: TestClient) -> None:
     for number in range(3):
         client.put(f"/kv/{number}", content="v")
     client.get("/kv/nope")
-    samples, status = samples_of(client), d.status()
+    samples = samples_of(client)
+    status = d.status()
     for name in ("term", "commit_index", "applied_index", "revision", "keys", "log_entries", "log_bytes"):
         assert samples[f"replidict_{name}", ()] == getattr(status, name), name
     assert samples["replidict_entries_deleted_total", ()] == samples["replidict_entries_resent_total", ()] == 0

@@ -143,7 +143,8 @@ def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monke
 
 def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
     """After a count of one second, it pauses for fifty. A dict that hasn't changed is not counted again."""
-    now, count = [0.0], prefixes.largest_prefixes_of
+    now = [0.0]
+    count = prefixes.largest_prefixes_of
     monkeypatch.setattr(prefixes, "clock", lambda: now[-1])
     monkeypatch.setattr(prefixes, "largest_prefixes_of", lambda *given: now.append(now[-1] + 1) or count(*given))
     largest = prefixes.LargestPrefixes(d)

@@ -353,7 +353,8 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
 
 def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """The page shows the counts of each queue, its schedules and the errors of failed jobs, all as plain text."""
-    jobs, error = d.queue("<i>mail</i>/"), "<img src=x onerror=alert(1)> " + "long" * 100
+    jobs = d.queue("<i>mail</i>/")
+    error = "<img src=x onerror=alert(1)> " + "long" * 100
     jobs.put("bad"), jobs.put("later", delay=3600)
     jobs.get().fail(error)
     jobs.schedule("<i>rare</i>", "job", every=9_000_000_000).close()

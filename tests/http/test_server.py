@@ -348,7 +348,8 @@ def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_
 
 def test_a_copy_of_a_signal_does_not_cancel_the_requests(d, monkeypatch):
     """Only a signal that comes later stops the server a second time."""
-    handlers, stops = {}, []
+    handlers = {}
+    stops = []
     with monkeypatch.context() as patch:
         patch.setattr(signal, "signal", handlers.__setitem__)
         _Signals("n").opened(d, SimpleNamespace(stop=lambda: stops.append(1)))

@@ -24,8 +24,17 @@ from tests.support.state_machine import NONCE, apply_next, batch, do, opened, pe
 from tests.support.token_holder import Generator
 
 APP = cmd.CreateToken("app", "id", b"verifier", ("flags/",), ("own/",), None)
-LEASE, HOLDS, HAS_JOB, WAITS = 101, 102, 103, 104
-"""The lease and the requests of a program without a token."""
+LEASE = 101
+"""The lease of a program without a token."""
+
+HOLDS = 102
+"""Its request that holds a lock."""
+
+HAS_JOB = 103
+"""Its request that has a job."""
+
+WAITS = 104
+"""Its request that waits."""
 
 
 def put(key, value=1):
@@ -93,7 +102,8 @@ def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
 @pytest.mark.parametrize("kind", [int, Decimal, lambda n: (n,), lambda n: UUID(int=n), lambda n: frozenset([n])])
 def test_a_token_cannot_choose_keys_that_collide(kind):
     """They would make each lookup, and each copy of the map, compare all of them: on every member, and for good."""
-    machine, keys = with_token(replace(APP, write=("",))), [kind(n * sys.hash_info.modulus) for n in range(200)]
+    machine = with_token(replace(APP, write=("",)))
+    keys = [kind(n * sys.hash_info.modulus) for n in range(200)]
     assert len({*map(hash, keys)}) == 1
     assert Session(machine)(cmd.Update([(encode_key(key), encode(1)) for key in keys])) == [1]
     assert len({*map(hash, machine.items)}) > 190
@@ -103,7 +113,8 @@ def test_a_token_cannot_choose_keys_that_collide(kind):
 
 def test_a_node_takes_a_break_after_much_work_for_a_token(machine):
     """Otherwise it would apply hundreds of entries that change nothing in one step, without a heartbeat."""
-    session, signs = Session(machine), []
+    session = Session(machine)
+    signs = []
     looks = cmd.Transact([(encode_key(f"own/{n}"), None) for n in range(300)], [])
     context = copy_context()
     context.run(on_long_work.set, lambda: signs.append(1))
@@ -151,7 +162,8 @@ def others_state(machine):
 def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine):
     """Not even under its own prefix, and neither can one token use another's."""
     do(machine, cmd.CreateToken("second", "id2", b"", (), ("own/",), None))
-    second, session = Session(machine, "id2"), Session(machine)
+    second = Session(machine, "id2")
+    session = Session(machine)
     assert second(cmd.OpenLease(7, 1000)) == session(cmd.OpenLease(1, 1000)) == [True]
     before = others_state(machine)
     apply_next(machine, cmd.encode(cmd.Tick(0)))
@@ -174,7 +186,8 @@ def test_sessions_only_push_out_those_of_the_same_token(machine, monkeypatch):
     """Sessions without a token don't push out those of tokens either."""
     monkeypatch.setattr(guard, "SESSIONS_MAX", 2)
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
-    first, second = Session(machine), Session(machine)
+    first = Session(machine)
+    second = Session(machine)
     first()
     third = Session(machine)
     assert machine.sessions.keys() == {1, first.number, third.number} and second() is Refusal.NO_SESSION
@@ -226,7 +239,8 @@ def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
     """A restored dict has lost its sessions, and numbers them anew."""
     number = Session(machine).number
     machine.take_changes()
-    machine.sessions, machine.applied_index = {}, number - 1
+    machine.sessions = {}
+    machine.applied_index = number - 1
     restored = reloaded(machine)
     assert apply_next(restored, cmd.encode(cmd.OpenSession(NONCE))).session == number
     assert results(restored, batch(1, put("other/a"), session=number)) == [1]
@@ -249,7 +263,8 @@ def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
 def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
     """All requests for a lock are in one row, which each change writes again."""
     monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 2)
-    session, long = Session(machine), "own/" + "x" * guard.SHORT_REQUEST_BYTES
+    session = Session(machine)
+    long = "own/" + "x" * guard.SHORT_REQUEST_BYTES
     session(cmd.OpenLease(1, 1000))
     found = session(*(acquire(long, n, 1) for n in (1, 2, 3)), acquire("own/short", 4, 1))
     assert [*map(is_denied, found)] == [False, False, True, False]
@@ -289,7 +304,8 @@ def test_large_values_are_compared_by_their_bytes(machine):
 
 def test_arguments_that_no_program_sends_are_refused(machine):
     """Each would stop a node, or make one that has loaded a snapshot differ from the others."""
-    session, value = Session(machine), encode(1)
+    session = Session(machine)
+    value = encode(1)
     session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
     bad = [cmd.PutUniqueJob("own/q/", value, 0, 0, ""), cmd.TakeJob("own/q/", 0, 1, True), acquire("own/other", 2, 1)]
     bad += [cmd.Append("own/s/", value, -1), cmd.PutJob("own/q/", value, 0, 2**64 - 1)]
@@ -301,7 +317,8 @@ def test_arguments_that_no_program_sends_are_refused(machine):
 def test_a_transaction_can_not_multiply_a_huge_number(machine):
     """Each short increment would take as much memory as the number."""
     add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
-    session, huge = Session(machine), put("own/n", 256**100_000)
+    session = Session(machine)
+    huge = put("own/n", 256**100_000)
     assert is_denied(*session(cmd.Transact([], [huge, *[add] * 1000])))
     assert session(cmd.Transact([], [huge, add]), cmd.Transact([], [put("own/n"), cmd.Delete(add.key)])) == [1, 2]
     assert session(cmd.Transact([], [add] * 1000)) == [3]
@@ -332,7 +349,8 @@ def test_random_operations(seed):
             cmd.TakeJob("other/q/", WAITS, LEASE, True),
         )
         machine.take_changes()
-    before, generator = outside(machines[0]), Generator(seed, [LEASE, HOLDS, HAS_JOB, WAITS])
+    before = outside(machines[0])
+    generator = Generator(seed, [LEASE, HOLDS, HAS_JOB, WAITS])
     sessions = [*map(Session, machines)]
     sessions.append(Session(reloaded(machines[0])))
     sessions[2].number = sessions[0].number
@@ -356,7 +374,9 @@ def test_random_operations(seed):
 def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, monkeypatch, last):
     """A token can choose ids that share slots in a hash table, so that each lookup passes thousands of others."""
     monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 0)  # so that the token's requests are counted
-    session, leases, stretches = Session(machine), [*range(1, 6001)], [set()]
+    session = Session(machine)
+    leases = [*range(1, 6001)]
+    stretches = [set()]
     session(*(cmd.OpenLease(lease, 60_000) for lease in leases))
 
     class Noting(dict):
@@ -368,7 +388,8 @@ def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, mo
             return self[lease] if lease in self else default  # noqa: SIM401 -- this is `get`
 
     coordination = machine.coordination
-    coordination.leases.open, coordination.locks._of_lease = Noting(coordination.leases.open), Noting()
+    coordination.leases.open = Noting(coordination.leases.open)
+    coordination.locks._of_lease = Noting()
     context = copy_context()
     context.run(on_long_work.set, lambda: stretches.append(set()))
     context.run(session, last(leases))

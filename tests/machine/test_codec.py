@@ -63,7 +63,8 @@ def test_huge_int() -> None:
 
 def test_equal_sets_give_equal_bytes() -> None:
     """Equal sets give the same bytes, even if they iterate in different orders."""
-    one, other = frozenset([0, 8]), frozenset([8, 0])
+    one = frozenset([0, 8])
+    other = frozenset([8, 0])
     assert list(one) != list(other), "chosen to collide, so that the first one in comes first"
     assert encode_key((one, frozenset([one]))) == encode_key((other, frozenset([other])))
     assert encode(set(one)) == encode(set(other))
@@ -74,7 +75,9 @@ def test_decimal_context_is_ignored() -> None:
     value = Decimal("1.2345678901E+77")
     expected = encode(value)
     with localcontext() as context:
-        context.prec, context.capitals, context.Emax = 2, 0, 5
+        context.prec = 2
+        context.capitals = 0
+        context.Emax = 5
         context.clear_traps()
         assert encode(value) == expected
         assert decode(expected).as_tuple() == value.as_tuple()
@@ -456,7 +459,8 @@ def test_usual_values_are_portable(value: Any) -> None:
 @pytest.mark.parametrize("kind", [bytes, bytearray])
 def test_errors_show_only_the_ends_of_many_bytes(kind: type[bytes | bytearray]) -> None:
     """Showing a large value in an error doesn't copy the part that is left out."""
-    many, few = kind(b"\0\xff" * 5_000_000), kind(b"\0\xff" * 100)
+    many = kind(b"\0\xff" * 5_000_000)
+    few = kind(b"\0\xff" * 100)
     tracemalloc.start()
     try:
         assert brief(many) == brief(few) and len(brief(many)) == 60

@@ -19,7 +19,8 @@ def test_a_key_is_kept_once():
     machine = holding(timed("a key"), timed("a key", 2), cmd.Expire(encode_key("a key"), 9))
     machine.take_changes()
     for each in (machine, reloaded(machine)):
-        [(key, item)], [record] = each.items.items(), each.coordination.leases.expiring.values()
+        [(key, item)] = each.items.items()
+        [record] = each.coordination.leases.expiring.values()
         assert key is item.stored_key is record.key
         assert all(change.stored_key is key for piece in each.take_events() for change in piece)
         assert "deadline:1" in each.system_rows and "deadline:1" not in each.system_rows.encoded
@@ -43,7 +44,8 @@ def test_a_key_may_change_its_lease_and_keep_its_deadline():
 def test_a_snapshot_shares_what_has_not_changed():
     """Unchanged items and ttls are in memory once while both states exist. Changed ones come from the snapshot."""
     writes = [timed("same"), timed("rewritten"), timed("retimed")]
-    old, leader = holding(*writes), holding(*writes, timed("rewritten", 2), cmd.Expire(encode_key("retimed"), 9))
+    old = holding(*writes)
+    leader = holding(*writes, timed("rewritten", 2), cmd.Expire(encode_key("retimed"), 9))
     leader.take_changes()
     new = reloaded(leader, replaces=old)
     assert (new.items, new.system_rows, new.digest()) == (leader.items, leader.system_rows, leader.digest())

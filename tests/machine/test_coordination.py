@@ -75,7 +75,8 @@ class Model:
 
     def settle(self) -> None:
         for name in sorted(NAMES):
-            holders, queue = self.holders[name], self.queues[name]
+            holders = self.holders[name]
+            queue = self.queues[name]
             while queue and (
                 len(holders) < NAMES[name]
                 if NAMES[name]
@@ -126,10 +127,12 @@ def _does(kind: str, *arguments: st.SearchStrategy[Any]) -> st.SearchStrategy[Op
     return st.tuples(st.just(kind), *arguments)
 
 
-_keys, _values = st.sampled_from(KEYS), st.integers(0, 9)
+_keys = st.sampled_from(KEYS)
+_values = st.integers(0, 9)
 _ttls = st.none() | st.integers(1, 40)
 _leases = st.sampled_from(LEASES)
-_names, _requests = st.sampled_from(sorted(NAMES)), st.sampled_from(REQUESTS)
+_names = st.sampled_from(sorted(NAMES))
+_requests = st.sampled_from(REQUESTS)
 _writes = st.one_of(
     _does("put", _keys, _values, _ttls, st.none() | _leases),
     _does("put", _keys, _values, st.none(), st.none()),
@@ -328,7 +331,8 @@ def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared:
 
 
 def compare(log: Log, model: Model) -> None:
-    machine, coordination = log.machine, log.machine.coordination
+    machine = log.machine
+    coordination = log.machine.coordination
     assert list(log.map.items()) == list(model.map.items())
     assert machine.hidden_by or seen(machine) == list(model.map)
     assert coordination.clock.now == model.now
@@ -356,7 +360,8 @@ def compare(log: Log, model: Model) -> None:
 def test_it_does_what_the_model_says(steps: list[Operation]) -> None:
     """For any sequence of commands, keys and leases expire, and locks, tokens and fences work, as in the model. That is
     also true after the state was stored and loaded. Nothing outdated is stored."""
-    log, model = Log(), Model()
+    log = Log()
+    model = Model()
     for step in steps:
         run(log, model, step)
         compare(log, model)
@@ -418,7 +423,8 @@ def test_many_renewals_cost_no_memory() -> None:
 def test_what_needs_the_time() -> None:
     """Only commands that set or move a deadline need to know the time, and so a `Tick` before them."""
     write = cmd.Put(b"", b"")
-    leased, mortal = cmd.Expiring(write, None, 1), cmd.Expiring(write, 1, None)
+    leased = cmd.Expiring(write, None, 1)
+    mortal = cmd.Expiring(write, 1, None)
     for plain in (
         write, leased, cmd.Fenced("x", 1, write), cmd.Transact([], [write, leased]), cmd.Increment(b"", b"", b""),
         cmd.Expire(b"", None), cmd.ReleaseLock("x", 1), cmd.EndLeases([1]),

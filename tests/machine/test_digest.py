@@ -65,7 +65,8 @@ def digest_with(
     system_rows: Mapping[str, bytes] = {"token": b"\x01"},
     counters: tuple[int, int] = (7, 4),
 ) -> bytes:
-    state, rows = StateDigest(sessions), [(item.position, item.key, item.value, item.revision) for item in items]
+    state = StateDigest(sessions)
+    rows = [(item.position, item.key, item.value, item.revision) for item in items]
     assert [*state.add_keys(in_columns(rows))] == [*in_columns(rows)]
     assert dict(state.add_system_rows(system_rows.items())) == system_rows
     return digest_of(state.settle(), *counters)
@@ -107,7 +108,8 @@ def test_what_gathers_is_bounded() -> None:
 
 def test_a_state_that_was_not_hashed_has_no_digest() -> None:
     """The copy of a connected program saves that work. Its digest is then empty, not wrong."""
-    machine, rows = StateMachine(DEFAULT_CODEC), [(1, encode_key("k"), b"\x01", 1)]
+    machine = StateMachine(DEFAULT_CODEC)
+    rows = [(1, encode_key("k"), b"\x01", 1)]
     for has_digest in False, True:
         machine.load(LoadedState(rows, (), index=1, revision=1, next_position=2, has_digest=has_digest))
         assert bool(machine.digest()) is has_digest

@@ -53,7 +53,8 @@ _values = st.recursive(
 @given(_keys, _keys)
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
     """Two keys have the same place exactly if they are equal in a `dict`, and `key_at` returns the original key."""
-    one, other = encode_key(left), encode_key(right)
+    one = encode_key(left)
+    other = encode_key(right)
     assert (canonical_key(one) == canonical_key(other)) is (right in {left: 0})
     assert canonical_key_of(left) == canonical_key(one)
     assert key_at(canonical_key(one), one) == left

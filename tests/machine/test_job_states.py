@@ -17,7 +17,9 @@ from replidict.machine.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, TRIE
 from tests.support.state_machine import Log, apply_next, perform, reloaded
 from tests.support.storage import put
 
-Q, VALUE, TTL = "q/", encode("x"), 10**9
+Q = "q/"
+VALUE = encode("x")
+TTL = 10**9
 PUT = cmd.PutJob(Q, VALUE, 0, 0)
 
 
@@ -123,7 +125,8 @@ def test_ever_new_workers_do_not_pass_a_job_on_for_ever():
 
 def test_a_late_error_does_not_replace_that_of_a_later_attempt():
     """It is only stored while the job is as its worker has left it."""
-    log, late = new_log(5), cmd.SetJobError(Q, 1, 1, "late")
+    log = new_log(5)
+    late = cmd.SetJobError(Q, 1, 1, "late")
     steps = [PUT, take(1), cmd.GiveBackJob(1, 0), take(2), cmd.EndAttempt(2, 0, "second"), cmd.CancelJob(Q, 1)]
     results = [(log.perform(step), log.perform(late))[1] for step in steps]
     assert results == [False, False, True, False, False, False]
@@ -156,7 +159,8 @@ def test_a_unique_name_is_free_once_its_job_has_ended():
 
 def test_entries_share_the_fate_of_their_transaction():
     """They have the revision of its other writes. If it is refused for any reason, nothing changes."""
-    log, append = new_log(), cmd.Append("s/", VALUE, 2)
+    log = new_log()
+    append = cmd.Append("s/", VALUE, 2)
     before = dict(log.machine.system_rows)
     assert log.perform(transaction(PUT, checks=[(encode_key("k"), 7)])) == [encode_key("k")]
     assert "LeaseLost" in log.perform(transaction(PUT, writes=[finish(1, 1)]))
@@ -203,7 +207,8 @@ def test_time_limits_end_in_pieces():
         assert len(log.machine.coordination.queues.indexes[Q].failed) == failed
 
 
-REQUESTS, NUMBERS = st.integers(1, 4), st.sampled_from([1, 2, 3, 4, NUMBER_LIMIT - 1])
+REQUESTS = st.integers(1, 4)
+NUMBERS = st.sampled_from([1, 2, 3, 4, NUMBER_LIMIT - 1])
 KEYS = NUMBERS.map(lambda number: encode_key(key_of(Q, number)))
 ENTRIES = st.builds(cmd.PutJob, st.just(Q), st.just(VALUE), st.integers(0, 1), st.sampled_from([0, 0, 5])) | st.builds(
     unique, st.sampled_from("ab")
@@ -236,7 +241,8 @@ OPERATIONS = st.one_of(
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
 def test_counts_are_right_and_a_restart_changes_nothing(batches):
     """After any operations, the counts match the jobs, and a node that restarts each time has the same state."""
-    machine, restarted = new_log(5).machine, new_log(5).machine
+    machine = new_log(5).machine
+    restarted = new_log(5).machine
     for now, batch in enumerate(batches):
         assert perform(machine, *batch) == perform(restarted, *batch)
         for each in (machine, restarted):
@@ -258,7 +264,8 @@ def steps_with(count):
     """Return how many lines and calls it takes to count, put and take jobs in a queue with `count` jobs. Half of them
     have failed, and would otherwise be first in line."""
     log = new_log()
-    machine, queues = log.machine, log.machine.coordination.queues
+    machine = log.machine
+    queues = log.machine.coordination.queues
     failing = (each for _ in range(count // 2) for each in (PUT, take(1), cmd.EndAttempt(1, 0, "no", fail=True)))
     perform(machine, *failing, *(unique(str(n)) for n in range(count // 2)))
     perform(machine, cmd.OpenLease(1, TTL))

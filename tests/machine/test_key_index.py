@@ -35,7 +35,8 @@ def held(machine: StateMachine) -> tuple[list[str], list[bytes]]:
 def indexed(machine: StateMachine) -> tuple[list[str], list[bytes]]:
     index = machine.key_index
     assert index is not None
-    texts, others = index.texts("", None, None), index.others(None, None)
+    texts = index.texts("", None, None)
+    others = index.others(None, None)
     assert texts is not None and others is not None
     return texts, others
 
@@ -72,7 +73,8 @@ def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: lis
     An index that the machine dropped meanwhile is not checked, because nobody uses it."""
     machine = holding(*before)
     index = machine.key_index = KeyIndex()
-    early, late = meanwhile[:3], meanwhile[3:]
+    early = meanwhile[:3]
+    late = meanwhile[3:]
     perform(machine, *early)
     index.fill(_Halfway(machine.copy(), lambda: perform(machine, *late)))
     if machine.key_index is index:
@@ -134,7 +136,8 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
 
     def finish() -> None:
         machine.items.pop("a", None)
-        machine.readable, machine.settled = at_rest, machine.revision
+        machine.readable = at_rest
+        machine.settled = machine.revision
 
     copied = mock.Mock(side_effect=AssertionError("it was copied"))
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
@@ -151,7 +154,8 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
     again."""
     machine = opened()
     machine.key_index = KeyIndex()  # with an index, keys are moved one by one
-    put_in, halves = key_map._put_in, []
+    put_in = key_map._put_in
+    halves = []
 
     def moved(items: dict[Any, Item], key: Any, item: Item | None) -> None:
         put_in(items, key, item)
@@ -276,7 +280,8 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
 @given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
 def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
     """That holds however far the sorting has got."""
-    machine, keys = opened(), KeyRange(prefix)
+    machine = opened()
+    keys = KeyRange(prefix)
     with mock.patch.object(key_runs, "RUN", 2):
         for operations in rounds:
             perform(machine, *operations)

@@ -82,7 +82,8 @@ def rows(log):
 def test_a_tick_ends_one_piece(fill):
     """No `Tick` changes more than a piece, and together they end everything. At level 3, one `Tick` does, as in the
     release that may run beside this one."""
-    log, before = filled(fill(30)), filled(fill(30), level=3)
+    log = filled(fill(30))
+    before = filled(fill(30), level=3)
     assert max(chain(*drain(log, 10))) <= PIECE
     assert len(drain(before, 10)) == 1
     assert not log.machine.coordination.clock.deadlines and not rows(log)
@@ -93,7 +94,8 @@ def test_a_tick_ends_one_piece(fill):
 @pytest.mark.parametrize("fill", [leased_keys, leases, locks, workers])
 def test_leases_are_revoked_in_pieces(fill):
     """`EndLeases` returns None until everything has ended. Several of them in one batch don't add up."""
-    log, end = filled(fill(30)), cmd.EndLeases(list(range(30)))
+    log = filled(fill(30))
+    end = cmd.EndLeases(list(range(30)))
     while perform(log.machine, *[end] * 10)[-1] is None:
         changes = log.machine.take_changes()
         assert 0 < len(changes.system_rows) <= 2 * PIECE and len(changes.rows) <= 2 * PIECE
@@ -191,7 +193,9 @@ def test_keys_are_hidden_only_ahead_of_the_last_piece():
 
 
 def random_operation(rng):
-    key, lease, request = f"s/{rng.randrange(40)}", rng.randrange(4), rng.randrange(1, 10**9)
+    key = f"s/{rng.randrange(40)}"
+    lease = rng.randrange(4)
+    request = rng.randrange(1, 10**9)
     choices = {
         8: cmd.Expiring(put(key, 1), rng.choice((None, 20, 300)), rng.choice((None, lease))),
         4: cmd.PutJob("s/", encode(1), rng.randrange(2), rng.choice((0, 0, 30))),
@@ -209,7 +213,9 @@ def random_operation(rng):
 @pytest.mark.parametrize("seed", range(10))
 def test_all_nodes_end_the_same_pieces(seed):
     """Results and state don't depend on when a node stores its changes, hides keys, or is restarted."""
-    rng, log, other = Random(seed), at_level(), at_level().machine
+    rng = Random(seed)
+    log = at_level()
+    other = at_level().machine
     now = sequence = 0
     for _ in range(300):
         if rng.random() < 0.15:

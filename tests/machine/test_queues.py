@@ -127,7 +127,8 @@ STEPS = st.one_of(
 def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
     """Jobs are granted to waiting requests by priority and number. They are given back when their worker's lease ends,
     can be delayed, and are finished once. A state machine that was saved and loaded behaves in the same way."""
-    log, model = Log(), Model()
+    log = Log()
+    model = Model()
     for lease in LEASES:
         log.perform(cmd.OpenLease(lease, TTL))
         model.ends[lease] = TTL

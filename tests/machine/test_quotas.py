@@ -49,7 +49,10 @@ def growing(random, machine):
         return encode_key(pick(KEYS)), encode(pick([1, 2**70, "v" * 300, "v" * 900, "v" * 2500]))
 
     key, value = pair()
-    item, ttl, now, one = machine.items.get(canonical_key(key)), pick([None, 50, 500]), pick([1, 100]), encode(2**40)
+    item = machine.items.get(canonical_key(key))
+    ttl = pick([None, 50, 500])
+    now = pick([1, 100])
+    one = encode(2**40)
     entries = [
         cmd.Append("c/s/", value, pick([None, 1, 2])),
         cmd.PutJob("c/q/", value, 0, pick([0, 50])),
@@ -67,7 +70,8 @@ def growing(random, machine):
         [cmd.Enqueue(pick(entries))],
         [put(key_of("c/q/", 900)), cmd.ImportJob("c/q/", 900, 0, 0, 1, False, "z", "error")],
     ]  # fmt: skip
-    writes, checks = [*chain(*random.sample(parts, 3))], pick([[], [(key, None)]])
+    writes = [*chain(*random.sample(parts, 3))]
+    checks = pick([[], [(key, None)]])
     return [
         *entries, *stores,
         cmd.SetDefault(key, value), cmd.Update([pair(), pair(), pair()]),
@@ -80,7 +84,8 @@ def growing(random, machine):
 
 
 def any_operation(random, machine):
-    pick, draw = random.choice, random.random()
+    pick = random.choice
+    draw = random.random()
     if draw < 0.08:
         return cmd.SetQuota(pick(PREFIXES), pick([None, 1200, 3000, 6000]), random.random() < 0.8)
     if draw < 0.25:
@@ -98,14 +103,16 @@ class Model:
     """Says what quotas should do, by looking at a dict that has none."""
 
     def __init__(self):
-        self.quotas, self.evicted = {}, Counter()
+        self.quotas = {}
+        self.evicted = Counter()
 
     def owner(self, key):
         return max((each for each in self.quotas if type(key) is str and key.startswith(each)), key=len, default=None)
 
     def sizes(self, machine, prefix):
         """Return the size of each key of a quota, oldest first."""
-        found, state = {}, machine.coordination
+        found = {}
+        state = machine.coordination
         for key, item in sorted(machine.items.items(), key=lambda pair: (pair[1].revision, pair[1].position)):
             if self.owner(key) == prefix:
                 job = state.queues.jobs.get(item.position)
@@ -119,9 +126,11 @@ class Model:
     def shrink(self, machine, prefix, spared):
         """Return the victims of a quota, and whether it is met without them."""
         most, evicts = self.quotas[prefix]
-        victims, excess = [], self.used(machine, prefix) - most
+        victims = []
+        excess = self.used(machine, prefix) - most
         for key, size in self.sizes(machine, prefix).items():
-            state, position = machine.coordination, machine.items[key].position
+            state = machine.coordination
+            position = machine.items[key].position
             has_lease = position in state.leases.open[LEASE].keys
             is_cached = state.leases.wall_deadline(position) and position not in state.queues.jobs
             is_entry = key.startswith(("c/q/", "c/s/")) and not is_cached
@@ -184,14 +193,20 @@ def test_the_model_tries_every_operation_that_adds_data():
 @pytest.mark.parametrize("seed", range(5))
 def test_quotas_do_what_the_model_says(seed):
     """An operation is refused whole, or does what it would without quotas, and evicts old keys in its revision."""
-    random, machine, model, seen = Random(seed), prepared(), Model(), set()
+    random = Random(seed)
+    machine = prepared()
+    model = Model()
+    seen = set()
     for step in range(400):
         apply_next(machine, cmd.encode(cmd.Tick(step * 3)))
-        operation, before, free = any_operation(random, machine), copied(machine), copied(machine)
+        operation = any_operation(random, machine)
+        before = copied(machine)
+        free = copied(machine)
         perform(free, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))
         sets_quota = isinstance(operation, cmd.SetQuota)
         expected = operation.prefix in model.quotas if sets_quota else do(free, operation)
-        victims, result = model.victims(operation, before, free), do(machine, operation)
+        victims = model.victims(operation, before, free)
+        result = do(machine, operation)
         if victims is None:
             seen.add("refused")
             assert str(result).startswith("DictFull: the quota"), operation
@@ -217,7 +232,8 @@ def test_quotas_do_what_the_model_says(seed):
 def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
     """That includes batches, the dict's own limit, and quotas that are in the middle of draining."""
     monkeypatch.setattr(eviction, "PIECE", 1)
-    random, machine = Random(seed), prepared()
+    random = Random(seed)
+    machine = prepared()
     apply_next(machine, cmd.encode(cmd.SetLimits({"node": 15_000})))
     for step in range(300):
         operations = [any_operation(random, machine) for _ in range(random.randint(1, 5))]
@@ -290,7 +306,9 @@ def test_readers_wait_for_a_tick_that_evicts():
 )
 def test_readers_see_a_write_and_its_evictions_at_once(operation):
     """A reader looks at every call and return."""
-    machine, seen, profiler = full_cache(3), set(), sys.getprofile()
+    machine = full_cache(3)
+    seen = set()
+    profiler = sys.getprofile()
     before = tuple(machine.items)
     sys.setprofile(lambda *_: seen.add(tuple(machine.copy())))
     try:
@@ -330,7 +348,8 @@ def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
 
 def test_evicted_keys_leave_nothing_in_memory():
     """That includes their deadlines, which are far from due."""
-    machine, used = prepared(cmd.SetQuota("c/", 50_000, True)), []
+    machine = prepared(cmd.SetQuota("c/", 50_000, True))
+    used = []
     tracemalloc.start()
     try:
         for turn in range(60):

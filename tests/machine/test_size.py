@@ -20,7 +20,9 @@ LEASE = 1
 
 _keys = st.sampled_from(["a", "bb", "é", 1, 1.0, key_of("q/", 1), key_of("q/", 2), key_of("s/", 1)]).map(encode_key)
 _values = st.sampled_from([1, 127, 2**70, "v", "v" * 900, "w" * 900, "v" * 3000]).map(encode)
-_requests, _ttls, _names = st.integers(1, 3), st.none() | st.just(50), st.sampled_from(["x", "y"])
+_requests = st.integers(1, 3)
+_ttls = st.none() | st.just(50)
+_names = st.sampled_from(["x", "y"])
 _puts = st.builds(cmd.Put, _keys, _values)
 _increments = st.builds(cmd.Increment, _keys, _values, st.just(encode(0)))
 _conditional = st.one_of(
@@ -142,7 +144,9 @@ def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operatio
     before = state_of(start)
     for operation in tried:
         free = reloaded(start)
-        result, after, growth = do(free, operation), state_of(free), size_of(free) - size_of(start)
+        result = do(free, operation)
+        after = state_of(free)
+        growth = size_of(free) - size_of(start)
         fitting = limit(reloaded(start), size_of(free) if growth > 0 else 1)
         assert (do(fitting, operation), state_of(fitting)) == (result, after)
         old = {item.position for item in start.items.values()} - start.coordination.leases.expiring.keys()

@@ -61,7 +61,8 @@ FEW_KEYS = st.sampled_from([encode_key("a"), encode_key((1, "x"))])
 @given(st.lists(st.lists(PUTS, max_size=6), max_size=5))
 def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]]) -> None:
     """A batch of puts gives the same state, rows, key changes, digest and results as its operations one by one."""
-    together, alone = opened(), opened()
+    together = opened()
+    alone = opened()
     alone._put_all = lambda operations: None  # type: ignore[method-assign]  # of this machine only
     for operations in batches:
         found = perform(together, *operations)
@@ -355,7 +356,10 @@ def test_each_change_has_a_revision_and_a_row() -> None:
     """An operation that changes the map increments the revision and records the changed rows. Others do neither."""
     machine = opened()
     machine.take_changes()
-    a, b, one, two = encode_key("a"), encode_key("b"), encode(1), encode(2)
+    a = encode_key("a")
+    b = encode_key("b")
+    one = encode(1)
+    two = encode(2)
     found = perform(
         machine, cmd.Put(a, one), cmd.Add(a, two), cmd.SetDefault(a, two), cmd.CompareAndSet(a, two, one),
         cmd.Replace(a, two, 9), cmd.Delete(b), cmd.Pop(b), cmd.CompareAndSet(a, one, two), cmd.Replace(a, one, 2),
@@ -373,7 +377,8 @@ def test_each_change_has_a_revision_and_a_row() -> None:
 def test_take_what_every_machine_can_decode() -> None:
     """`Take` removes and returns a key, or the last one, unless its value refers to a time zone."""
     machine = opened()
-    a, z = encode_key("a"), encode_key("z")
+    a = encode_key("a")
+    z = encode_key("z")
     zoned = encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
     assert results(machine, batch(1, cmd.Take(), cmd.Take(a), put("a", 1), cmd.Put(z, zoned))) == [None, None, 1, 2]
     assert results(machine, batch(2, cmd.Take(z), cmd.Take(), cmd.Take(a))) == [False, False, [a, encode(1)]]
@@ -531,7 +536,8 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
 @given(histories(), st.lists(st.integers(0, 30), max_size=6))
 def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> None:
     """Changes that are taken in pieces and then merged equal those taken at once, and so do the digests."""
-    machine, whole = StateMachine(DEFAULT_CODEC), replay(history)
+    machine = StateMachine(DEFAULT_CODEC)
+    whole = replay(history)
     absorbed = machine.take_changes()
     for cut in [*sorted(cuts), len(history)]:
         replay(history[:cut], machine)

@@ -20,7 +20,8 @@ from tests.support.token_holder import Generator
 
 LEASE = 1
 NAMES = "queue/", "other queue/", "stream/", "lock", "unused/"
-KEYS, VALUE = [*map(encode_key, ["a", "b", "unused"])], encode(1)
+KEYS = [*map(encode_key, ["a", "b", "unused"])]
+VALUE = encode(1)
 
 
 class Ordinary(Generator):
@@ -42,7 +43,8 @@ def examples(kind):
 def test_an_operation_has_its_own_traits(kind):
     """A subclass inherits no rights. The traits account for every id, error, value, key and prefix in its fields."""
     assert "traits" in vars(kind), "see 'Adding an operation' in CONTRIBUTING.md"
-    traits, fields = kind.traits, set(kind.__struct_fields__)
+    traits = kind.traits
+    fields = set(kind.__struct_fields__)
     assert set(traits.uses) == fields & {"session", "lease", "leases", "request"}
     assert set(traits.opens) - {"series"} <= set(traits.uses)
     assert traits.stores_error == ("error" in fields and kind is not cmd.ImportJob)  # `Growth` counts that one's error
@@ -75,7 +77,8 @@ def open_things(machine):
 def contents(machine):
     """Return the name and the state of each key and lock."""
     coordination = machine.coordination
-    jobs, deadline = coordination.queues.jobs, coordination.leases.deadline
+    jobs = coordination.queues.jobs
+    deadline = coordination.leases.deadline
     keys = {
         (key, repr((item, jobs.get(item.position), deadline(item.position)))) for key, item in machine.items.items()
     }
@@ -87,7 +90,9 @@ def test_an_operation_does_only_what_it_declares(kind):
     """That covers what it opens, changes and adds. `inspect` can describe it."""
     for operation in examples(kind):
         machine = with_something_of_each_kind()
-        was_open, before, keys = open_things(machine), contents(machine), len(machine.items)
+        was_open = open_things(machine)
+        before = contents(machine)
+        keys = len(machine.items)
         with suppress(OtherEntries):
             Growth(machine).plan(operation)
         do(machine, operation)

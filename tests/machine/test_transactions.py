@@ -58,7 +58,8 @@ class Model:
         failed = [key for key, seen in checks if self.content.get(key, (None, None))[1] != seen]
         if failed or whole not in (None, self.revision):
             return [encode_key(key) for key in failed]
-        after, changed = dict(self.content), False
+        after = dict(self.content)
+        changed = False
         for kind, key, argument in writes:
             if kind == "delete":
                 changed |= after.pop(key, None) is not None
@@ -81,7 +82,8 @@ class Model:
 def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -> None:
     """If every check holds, a transaction applies all its writes in order, with one revision. Otherwise it applies
     none. Contents, order, revisions and results are those of the model."""
-    machine, model = opened(), Model()
+    machine = opened()
+    model = Model()
     for wanted, whole_wanted, writes in steps:
         checks: list[tuple[Any, int | None]] = []
         for key, kind in wanted:
@@ -202,7 +204,10 @@ def odd_machine() -> Iterator[None]:
     digits = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     with decimal.localcontext() as context:
-        context.prec, context.rounding, context.capitals, context.Emax = 3, decimal.ROUND_UP, 0, 10
+        context.prec = 3
+        context.rounding = decimal.ROUND_UP
+        context.capitals = 0
+        context.Emax = 10
         context.traps[decimal.Inexact] = context.traps[decimal.FloatOperation] = True
         try:
             yield

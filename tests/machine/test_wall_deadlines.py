@@ -7,7 +7,9 @@ from replidict.machine.codec import encode, encode_key
 from replidict.machine.size.total import size_of
 from tests.support.state_machine import apply_next, do, holding, inc, reloaded
 
-KEY, ONE, ZERO = encode_key("k"), encode(1), encode(0)
+KEY = encode_key("k")
+ONE = encode(1)
+ZERO = encode(0)
 
 
 def dated():

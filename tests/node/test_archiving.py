@@ -110,7 +110,8 @@ def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
     ) as d:
         count(d, 1)
         uploaded(d)
-        files, index = files_in(archive), d.status().applied_index
+        files = files_in(archive)
+        index = d.status().applied_index
         while d.status().applied_index < index + 6:
             with suppress(LeaseLost), d.lease(0.3):
                 time.sleep(0.4)
@@ -149,7 +150,8 @@ def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatc
 @contextmanager
 def requests_lost(weather):
     """Requests in this block hang until its end. Yields a function that waits for one, and has later ones answered."""
-    lost, hangs = threading.Event(), threading.Event()
+    lost = threading.Event()
+    hangs = threading.Event()
     weather.answers = SimpleNamespace(wait=lambda: hangs.set() or lost.wait(), set=lost.set)
 
     def recover():
@@ -189,7 +191,8 @@ def test_an_archive_is_pruned_although_every_upload_fails(tmp_path, archive, wea
         count(d, 1)
     with ReplicatedDict(tmp_path / "node") as d:
         count(d, 1)
-    [part], weather.is_full = archive.iterdir(), True
+    [part] = archive.iterdir()
+    weather.is_full = True
     (part / "abandoned.part").touch()
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN):
         wait_until(lambda: not (part / "abandoned.part").exists(), "the file is deleted")
@@ -227,7 +230,8 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
 
 def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
     """That is the case while `archive=` is rolled out."""
-    addresses, options = free_addresses(3), Options(archive_interval=0.05)
+    addresses = free_addresses(3)
+    options = Options(archive_interval=0.05)
     with ExitStack() as opened:
         nodes = [
             opened.enter_context(open_member(tmp_path, addresses, number, options=options, **how))
@@ -267,7 +271,8 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
     """Each restored cluster has a part of its own, which readers get. An earlier part can be named."""
     with pytest.raises(StorageError, match=r"has data.*replidict restore"):
         ReplicatedDict(tmp_path / "node", archive=lost)
-    [part], files = lost.iterdir(), files_in(lost)
+    [part] = lost.iterdir()
+    files = files_in(lost)
     for expected, name in enumerate(["node", "again"], 3):
         ReplicatedDict.restore(lost, tmp_path / name)
         with ReplicatedDict(tmp_path / name, archive=lost) as d:
@@ -348,7 +353,8 @@ def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, w
         else:
             weather.error = OSError("unreachable")
         wait_until(lambda: d.status().archive_lag, "there is a lag")
-        weather.is_full, weather.error = False, None
+        weather.is_full = False
+        weather.error = None
         uploaded(d)
         assert Archive(archive).at() == {"n": 1}
 

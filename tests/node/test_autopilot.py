@@ -23,8 +23,10 @@ class Machines:
     """The nodes of a test, by address. All are opened with the same arguments."""
 
     def __init__(self, root, stack):
-        self._root, self._stack = root, stack
-        self.addresses, self.nodes = [], {}
+        self._root = root
+        self._stack = stack
+        self.addresses = []
+        self.nodes = {}
 
     def path(self, address):
         return self._root / address.rpartition(":")[2]
@@ -77,7 +79,8 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert (d.status().voter_count, d.status().standbys) == (3, (standby,))
     assert f"{standby}  standby" in out(d, "members") and f"standbys     {standby}" in out(d, "status")
 
-    node_id, began = machines.nodes[lost].status().node_id, time.time()
+    node_id = machines.nodes[lost].status().node_id
+    began = time.time()
     machines.close(lost)
     wait_for_actions(d, lost, "demoted", "forgotten")
     assert {each.address: each.voter for each in d.members()} == dict.fromkeys(machines.nodes, True)

@@ -166,7 +166,8 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
     monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
-    arrived, check = threading.Event(), Mock(wraps=snapshot.check)
+    arrived = threading.Event()
+    check = Mock(wraps=snapshot.check)
     monkeypatch.setattr(snapshot, "check", check)
     d = ReplicatedDict[str, int](tmp_path / "d")
     d.update({f"k{number}": number for number in range(1000)})
@@ -224,7 +225,8 @@ def test_a_restored_dict(d: Dict, tmp_path: Path) -> None:
     d["a"] = "changed"
     del d["c"]
     d["c"] = "last"
-    made, before = d.backup(tmp_path / "b"), d.status()
+    made = d.backup(tmp_path / "b")
+    before = d.status()
     versions = {key: d.versioned(key) for key in d}
     later = d.set("a", "after the backup")
     ReplicatedDict.restore(tmp_path / "b", tmp_path / "r")
@@ -386,7 +388,8 @@ def kept(path: Path) -> list[Path]:
 
 def write_until_kept(d: Dict, path: Path) -> None:
     """Write until a new snapshot has been taken."""
-    before, numbers = set(kept(path)), itertools.count()
+    before = set(kept(path))
+    numbers = itertools.count()
 
     def taken() -> bool:
         number = next(numbers)
@@ -501,10 +504,12 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
-    host, thread = runner_of(d), runner_of(d)._automatic
+    host = runner_of(d)
+    thread = runner_of(d)._automatic
     cycle: list[Any] = [d]
     cycle.append(cycle)
-    arrived, go_on = threading.Event(), threading.Event()
+    arrived = threading.Event()
+    go_on = threading.Event()
 
     def collect() -> None:
         arrived.set()

@@ -102,7 +102,9 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
 def test_linearizable_reads_see_what_returned_before(nodes: list[Dict]) -> None:
     """Linearizable reads and barriers on any node see all writes that returned on another (guarantee: Linearizable)."""
     for number in range(20):
-        writer, reader, other = nodes[number % 3], nodes[(number + 1) % 3], nodes[(number + 2) % 3]
+        writer = nodes[number % 3]
+        reader = nodes[(number + 1) % 3]
+        other = nodes[(number + 2) % 3]
         revision = writer.set("n", number)
         assert reader.get("n", linearizable=True) == number
         found = other.versioned("n", linearizable=True)

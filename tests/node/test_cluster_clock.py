@@ -16,7 +16,8 @@ class Follower:
     """The clock of a follower in term 2, and the few parts of a node that it reads."""
 
     def __init__(self, directory):
-        self.directory, self.seconds = directory, 1000.0
+        self.directory = directory
+        self.seconds = 1000.0
         self.log = SimpleNamespace(last_term=2)
         self.restart()
 

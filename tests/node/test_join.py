@@ -133,7 +133,8 @@ def test_another_spelling_of_a_member(tmp_path: Path) -> None:
 def test_joining_with_another_spelling(tmp_path: Path) -> None:
     """A node that joins with another spelling of a member's address counts as that member."""
     port = free_addresses(1)[0].rpartition(":")[2]
-    known, other = f"[0:0::1]:{port}", f"[::1]:{port}"
+    known = f"[0:0::1]:{port}"
+    other = f"[::1]:{port}"
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0]) as client:
 
         def join(address: str) -> JoinedAnswer:
@@ -253,7 +254,8 @@ def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) 
     """A founder that has lost its disk and is started again with an empty one stops for good, and the error says how to
     return. Nobody can join the cluster that it would have founded."""
     addresses = sorted(free_addresses(4))
-    founder, newcomer = addresses.pop(rank), addresses.pop()
+    founder = addresses.pop(rank)
+    newcomer = addresses.pop()
     nodes = [stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))]
     for address in addresses:
         nodes.append(stack.enter_context(joining(tmp_path, address, nodes[0])))
@@ -415,8 +417,10 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         nodes.sort(key=lambda node: (node is not leader, address_of(node)))
-        leaver, left = nodes[rank], [node for node in nodes if node is not nodes[rank]]
-        address, path = address_of(leaver), runner_of(leaver).directory.path
+        leaver = nodes[rank]
+        left = [node for node in nodes if node is not nodes[rank]]
+        address = address_of(leaver)
+        path = runner_of(leaver).directory.path
         told: queue.Queue[ReplidictError] = queue.Queue()
         leaver.on_stop(told.put)
         left[0].remove_peer(address, timeout=30)

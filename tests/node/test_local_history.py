@@ -241,7 +241,8 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
     path = tmp_path / "d"
     with ReplicatedDict(path) as d:
-        automatic, history = runner_of(d)._automatic, runner_of(d).history
+        automatic = runner_of(d)._automatic
+        history = runner_of(d).history
         d["large"] = bytes(2_000_000)
         count_to(d, 30)
         automatic._take_or_put_off()
@@ -287,7 +288,8 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
         automatic._take_or_put_off()
         assert automatic.files[-1].revision < good
     with ReplicatedDict(tmp_path, options=options) as d:
-        automatic, history = runner_of(d)._automatic, runner_of(d).history
+        automatic = runner_of(d)._automatic
+        history = runner_of(d).history
         automatic.stop()
         for _ in range(12 if "limit" in then else 3):
             count_to(d, d["n"] + 10, os.urandom(10_000))

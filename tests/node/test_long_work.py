@@ -39,7 +39,8 @@ def renew(d):
 def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     """Counts the lines that run between two signs of life, until the entry is in the tables and in the digest. A few
     cheap passes over all elements are fine, but the real work takes dozens of lines for each."""
-    node, silences = copy_of(d), [0]
+    node = copy_of(d)
+    silences = [0]
     prepare(d)
     node.call_and_wait(lambda: (node.store.flush(), node.machine.digest()))
 

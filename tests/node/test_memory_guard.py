@@ -65,7 +65,8 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
         opener_for(short, tmp_path, "connected-none", options=QUICK, timeout=60)() as program,
     ):
         wait_until(lambda: other.status().max_dict_bytes is not None, "there is a limit")
-        node, limit = node_of(short), other.status().max_dict_bytes
+        node = node_of(short)
+        limit = other.status().max_dict_bytes
         short["lasting"] = bytes(100_000)  # or deleting one key would count as shrinking, which ends the refusal
         with monkeypatch.context() as patched:
             patched.setattr(node._limit_keeper._guard, "_measure", lambda: MiB)

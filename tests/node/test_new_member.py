@@ -15,7 +15,8 @@ from tests.support.clusters import credentials, free_addresses, wait_until
 from tests.support.command import run
 
 DATA = {"first": 1, "second": 2}
-SHORT, LONG = 0.3, 60
+SHORT = 0.3
+LONG = 60
 
 
 @pytest.fixture
@@ -29,7 +30,8 @@ class Feed:
 
     def __init__(self, start, monkeypatch):
         self.old, self.new = free_addresses(2)
-        self.leader, self.limit = start("old", address=self.old, discover=self.old, voter_count=1, timeout=LONG), 0
+        self.leader = start("old", address=self.old, discover=self.old, voter_count=1, timeout=LONG)
+        self.limit = 0
         self.leader["first"] = 1
         self.halfway = self.leader.status().applied_index
         self.leader["second"] = 2

@@ -92,7 +92,9 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
         wait_until(lambda: one.status().max_dict_bytes == two.status().max_dict_bytes == most, f"a limit of {most}")
 
     with ExitStack() as stack:
-        one, two, small = start(0, 4000), start(1, 4000, 10**9), start(2, 500)
+        one = start(0, 4000)
+        two = start(1, 4000, 10**9)
+        small = start(2, 500)
         expect(default(500))
         small.close()
         small = start(2, 900)

@@ -235,7 +235,8 @@ def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path
     """Release 0.2.0 stored addresses as the user had written them. Such a node can still be opened, keeps its name, and
     is found under any spelling."""
     port, another = (address.rpartition(":")[2] for address in free_addresses(2))
-    name, other = spelled.format(port), spelled.format(another)
+    name = spelled.format(port)
+    other = spelled.format(another)
     directory = Directory(tmp_path)
     directory.create_database(name, lambda: founded_by([name]))
     directory.close()

@@ -44,7 +44,8 @@ def d(dict_of_module):
 def test_no_value_changes_silently(replidict_dict, first):
     """A write warns if, and only if, its value changes. `exact=False` stores the same, and `exact=True` never changes a
     value."""
-    d, seen = replidict_dict, Counter()
+    d = replidict_dict
+    seen = Counter()
     for seed in range(first, first + 200):
         try:
             kind, value = random_case(random.Random(seed))
@@ -126,7 +127,8 @@ def test_a_relationship_of_sqlmodel_is_not_lost_silently(d):
 
         __sqlmodel_relationships__ = ("team",)
 
-    view, hero = d.sub("v/", type=Hero, exact=True), Hero()
+    view = d.sub("v/", type=Hero, exact=True)
+    hero = Hero()
     view["k"] = hero
     vars(hero)["team"] = "Preventers"
     with pytest.raises(EncodingError, match=r"would be lost - at `\$\.team`"):

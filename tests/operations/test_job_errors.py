@@ -23,8 +23,10 @@ def test_the_members_of_groups_come_first_and_only_once():
 
 def test_causes_are_shown_as_in_a_traceback():
     """But not a cancellation, nor what was being handled before the job was taken. A cycle ends."""
-    error, first = ValueError("cleanup"), OSError("full")
-    error.__context__, first.__context__ = first, error
+    error = ValueError("cleanup")
+    first = OSError("full")
+    error.__context__ = first
+    first.__context__ = error
     assert error_text(error) == "ValueError: cleanup; while handling OSError: full"
     assert error_text(error, first) == error_text(caused(error, None)) == "ValueError: cleanup"
     assert error_text(caused(TimeoutError(), CancelledError())) == "TimeoutError"

@@ -55,7 +55,8 @@ def d(tmp_path: Path, kind: str) -> Iterator[Dict]:
 
 def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     """Yield public calls in which one argument is `odd`."""
-    lock, permits = d.lock("lock"), d.semaphore("permits", 3)
+    lock = d.lock("lock")
+    permits = d.semaphore("permits", 3)
     yield lambda: d.lock(odd).acquire(False)
     yield lambda: d.lock("named", info=odd).acquire(False)
     yield lambda: d.lock("ttl", ttl=odd).acquire(False)
@@ -121,7 +122,8 @@ def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -
                     refusal = str(error)
                 assert len(refusal) < 500, (number, refusal[:200])
                 assert d.status().role != "stopped", (number, type(odd), refusal)
-        d["still"], address = "there", d.status().address
+        d["still"] = "there"
+        address = d.status().address
     with ReplicatedDict[str, str](tmp_path / "d", address=address) as again:
         assert again["still"] == "there"
 
@@ -137,7 +139,8 @@ def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
 
 def test_names_of_enums_and_numbers_for_truth(d: Dict) -> None:
     """`acquire(0)` and names from a `StrEnum` work, because many programs use them."""
-    lock, other = d.lock(Name.REPORT), d.lock("report")
+    lock = d.lock(Name.REPORT)
+    other = d.lock("report")
     assert lock.acquire(1)  # type: ignore[arg-type]
     assert not other.acquire(0)  # type: ignore[arg-type]
     leader = d.leader(Name.REPORT)
@@ -150,7 +153,8 @@ def test_names_of_enums_and_numbers_for_truth(d: Dict) -> None:
 
 def test_a_timeout_of_zero_tries_once(d: Dict) -> None:
     """As in `threading`, `acquire(timeout=0)` acquires what is free, and does not wait."""
-    lock, permit = d.lock("lock"), d.semaphore("permit", 1)
+    lock = d.lock("lock")
+    permit = d.semaphore("permit", 1)
     assert lock.acquire(timeout=0) and permit.acquire(timeout=0)
     assert not lock.acquire(timeout=0) and not permit.acquire(timeout=0)
     assert not d.lock("lock").acquire(timeout=0) and not d.semaphore("permit", 1).acquire(timeout=0)

@@ -171,8 +171,10 @@ def event(tag, user="a", **more):
     return {"type": tag, "user": user} | more
 
 
-A, B = line("a", color="red"), line("b", color="blue")
-IN, OUT = event("login", color="red"), event("logout", color="blue")
+A = line("a", color="red")
+B = line("b", color="blue")
+IN = event("login", color="red")
+OUT = event("logout", color="blue")
 
 
 @pytest.mark.parametrize(
@@ -252,7 +254,8 @@ def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
     """Each item has its name in a field that `Line` doesn't know. Only an edit that both takes a name away and brings
     a new one may be refused."""
     d = replidict_dict
-    rng, view = random.Random(0), d.sub("v/", type=list[Line], keep_unknown=True)
+    rng = random.Random(0)
+    view = d.sub("v/", type=list[Line], keep_unknown=True)
     for _ in range(300):
         stored = [line(name, rng.randint(1, 2), owner=name) for name in rng.sample("abcd", rng.randint(1, 4))]
         edited = [each | {"count": rng.randint(1, 2)} for each in stored if rng.random() < 0.8]

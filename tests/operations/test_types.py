@@ -40,7 +40,8 @@ from tests.support.typed_values import (
     User,
 )
 
-ANN, BOB = User("Ann", Role.ADMIN), User("Bob")
+ANN = User("Ann", Role.ADMIN)
+BOB = User("Bob")
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +93,8 @@ def through_a_transaction(view, one):
 
 
 def through_entries(d, kind, one):
-    jobs, events = d.queue("jobs/", type=kind), d.stream("events/", type=kind)
+    jobs = d.queue("jobs/", type=kind)
+    events = d.stream("events/", type=kind)
     jobs.put(one)
     with d.transaction() as t:
         jobs.put(one, t)
@@ -108,7 +110,9 @@ def through_entries(d, kind, one):
 
 
 async def through_coroutines(a, kind, one):
-    view, jobs, events = a.sub("a/", type=kind), a.queue("jobs/", type=kind), a.stream("events/", type=kind)
+    view = a.sub("a/", type=kind)
+    jobs = a.queue("jobs/", type=kind)
+    events = a.stream("events/", type=kind)
     async with view.watch() as watch, events.follow() as entries:
         await view.set("k", one)
         await events.append(one)
@@ -126,7 +130,8 @@ async def through_coroutines(a, kind, one):
 @pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, data):
     kind, values = KINDS[name]
-    one, other = data.draw(values), data.draw(values)
+    one = data.draw(values)
+    other = data.draw(values)
     d = emptied(dict_of_module)
     view = d.sub("v/", type=kind)
     found = [
@@ -376,7 +381,8 @@ def test_a_custom_codec_gets_plain_data(tmp_path):
             return json.dumps(value).encode()
 
     with ReplicatedDict(tmp_path / "d", codec=Json(), options=QUICK, timeout=60.0) as d:
-        view, value = d.sub("v/", type=dict[int, tuple[User, Point]]), {1: (ANN, Point(1))}
+        view = d.sub("v/", type=dict[int, tuple[User, Point]])
+        value = {1: (ANN, Point(1))}
         view["k"] = value
         assert d["v/k"] == {"1": [{"name": "Ann", "role": "admin"}, {"x": 1, "y": 0}]}
         assert view.compare_and_set("k", value, value) and view.pop("k") == value

@@ -30,13 +30,16 @@ def some_cluster(rng):
     seen = {}
     for address in addresses:
         place = Place(rng.choice(("", "a", "b", "c")), rng.choice((0, 1, 1, 2)))
-        silence, closing = rng.choice((0, 0, 0, 0, 0, 59, 61, 3599, 3601)), rng.random() < 0.1
+        silence = rng.choice((0, 0, 0, 0, 0, 59, 61, 3599, 3601))
+        closing = rng.random() < 0.1
         if address == LEADER:
             seen[address] = Observation(0, True, counts[address], place=place)
         elif silence:
             seen[address] = Observation(silence, health=Health(False, 0, silence), place=place, closing=closing)
         else:
-            health, is_up_to_date, voter = Health(True, rng.choice((59, 61))), rng.random() < 0.8, rng.random() < 0.9
+            health = Health(True, rng.choice((59, 61)))
+            is_up_to_date = rng.random() < 0.8
+            voter = rng.random() < 0.9
             seen[address] = Observation(0, is_up_to_date, counts[address], voter, health, place, closing)
     return members, seen
 

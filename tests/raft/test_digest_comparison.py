@@ -62,7 +62,8 @@ def test_a_slow_digest_is_put_off_for_a_while() -> None:
         for _ in range(2):  # nothing is written for a long time
             a.now += 2 * DELAY
             comparison.tick()
-        first, slow = comparison.latest, True
+        first = comparison.latest
+        slow = True
         a.state.last_applied += 1
         a.now += INTERVAL
         comparison.tick()

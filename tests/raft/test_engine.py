@@ -61,7 +61,8 @@ def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
             until(cluster, lambda write=write: write.result is not None, "it is written")  # type: ignore[misc]
         away.start()
         assert away.node is not None
-        state, seen = away.node.engine.state, [away.node.engine.state.last_applied]
+        state = away.node.engine.state
+        seen = [away.node.engine.state.last_applied]
 
         def caught_up() -> bool:
             if state.last_applied != seen[-1]:
@@ -80,7 +81,8 @@ def test_few_writes_wait_for_many_in_flight() -> None:
         assert leader.node is not None
         first = put(leader, 0)
         until(cluster, lambda: first.answered, "the session is open")
-        writes, sent = list[Write](), []
+        writes = list[Write]()
+        sent = []
         for count in (2, 1, 1, 1):
             writes += [put(leader, len(writes) + number + 1) for number in range(count)]
             leader.node.proposals.step()
@@ -95,7 +97,8 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
         cluster.start()
         leader = a_leader(cluster)
         assert leader.node is not None
-        node, asked = leader.node, list[str]()
+        node = leader.node
+        asked = list[str]()
 
         def read(silent: str | None = None) -> float:
             def passes(sender: str, receiver: str, message: Message) -> bool:
@@ -105,7 +108,8 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
 
             asked.clear()
             cluster.network.filter = passes
-            answered, began = list[float](), cluster.loop.now
+            answered = list[float]()
+            began = cluster.loop.now
             node.reads.submit(Read(lambda: answered.append(cluster.loop.now)))
             until(cluster, lambda: bool(answered), "the read is answered")
             return answered[0] - began

@@ -18,7 +18,9 @@ def newcomer(entered=None, voter_count=2):
 
 def run(node, listed, answers, lookup_error=""):
     """Run a round in which the other nodes always give these answers. Returns its steps."""
-    steps, taken, result = node.round(listed, lookup_error), [], None
+    steps = node.round(listed, lookup_error)
+    taken = []
+    result = None
     while True:
         try:
             taken.append(step := steps.send(result))
@@ -45,8 +47,10 @@ def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
 
 
 def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():
-    entered, member = [], {"b:1": NodeReport("b", "b:1", "cluster")}
-    founder, wiped = newcomer(entered), newcomer(entered)
+    entered = []
+    member = {"b:1": NodeReport("b", "b:1", "cluster")}
+    founder = newcomer(entered)
+    wiped = newcomer(entered)
     run(founder, ["b:1"], {})
     founder.answer(FOUNDING)
     assert run(wiped, ["b:1"], member)[-1] == ("b:1", "cluster") and not entered
@@ -55,14 +59,16 @@ def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():
 
 
 def test_a_second_cluster_still_counts_while_it_is_listed_but_silent():
-    node, first = newcomer(), {"b:1": NodeReport("b", "b:1", "one")}
+    node = newcomer()
+    first = {"b:1": NodeReport("b", "b:1", "one")}
     run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
     assert len(run(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict
     assert run(node, ["b:1"], first)[-1] == ("b:1", "one")
 
 
 def test_a_second_cluster_that_stays_silent_stops_counting():
-    node, first = newcomer(), {"b:1": NodeReport("b", "b:1", "one")}
+    node = newcomer()
+    first = {"b:1": NodeReport("b", "b:1", "one")}
     run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
     last_steps = [run(node, ["b:1", "c:1"], first)[-1] for _ in range(SILENT_ROUNDS + 1)]
     assert last_steps == [*[Ask(["b:1", "c:1"])] * SILENT_ROUNDS, ("b:1", "one")]
@@ -81,7 +87,8 @@ def test_the_highest_voter_count_decides():
 
 
 def test_too_many_addresses_are_not_asked():
-    node, known = newcomer(), [f"c:{port}" for port in range(1, ADDRESSES_MAX)]
+    node = newcomer()
+    known = [f"c:{port}" for port in range(1, ADDRESSES_MAX)]
     assert run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", known)}) == [Ask(["b:1"])]
     assert "more than 256 addresses" in node.waiting_for
 
@@ -104,5 +111,6 @@ def test_founders_are_chosen_by_zone_then_by_priority_then_by_id():
 
 
 def test_a_node_leaves_the_founding_to_better_ones_but_not_for_ever():
-    node, places = newcomer(), dict.fromkeys("bcd", ("", 2))
+    node = newcomer()
+    places = dict.fromkeys("bcd", ("", 2))
     assert [proposed_founders(node, places) for _ in range(DEFERRED_ROUNDS + 1)] == [None] * DEFERRED_ROUNDS + ["abc"]

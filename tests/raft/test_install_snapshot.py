@@ -141,7 +141,8 @@ class Source:
     def pieces(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotPiece]:
         """Return the pieces of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
         made = self.made[number]
-        data, index = data or made.path.read_bytes(), made.index + ahead
+        data = data or made.path.read_bytes()
+        index = made.index + ahead
         name = f"snapshot {number}"
         return [
             SnapshotPiece(term, index, made.term, name, made.size, made.sha256, start, data[start : start + PIECE])
@@ -272,7 +273,8 @@ def test_damage_on_the_followers_disk_is_never_read(
 ) -> None:
     """A file that is damaged on the follower's disk is discarded. If that happens after the check, the state in memory
     is still right, and the damaged row keeps its old checksum, so no node ever loads it."""
-    real_load, real_load_state = snapshot.load, snapshot.load_state
+    real_load = snapshot.load
+    real_load_state = snapshot.load_state
 
     def damage(now: str) -> None:
         if now == when:
@@ -308,7 +310,8 @@ def test_damage_on_the_followers_disk_is_never_read(
 def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]:
     """Yield the leader of a cluster whose third node is closed and needs a snapshot, and a function that reopens that
     node and checks that it catches up."""
-    addresses, content = free_addresses(3), dict.fromkeys(range(20), "x" * 200)
+    addresses = free_addresses(3)
+    content = dict.fromkeys(range(20), "x" * 200)
     options = Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0)
     with ExitStack() as stack:
 
@@ -334,7 +337,8 @@ def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]
 def test_rows_are_read_once_and_without_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From the leader's file to the follower's memory, Python reads the rows of an intact snapshot only once."""
     with follower_far_behind(tmp_path) as (_, catch_up):
-        check_rows, key_rows = Mock(wraps=snapshot.check_rows), Mock(wraps=state_table.key_rows)
+        check_rows = Mock(wraps=snapshot.check_rows)
+        key_rows = Mock(wraps=state_table.key_rows)
         monkeypatch.setattr(snapshot, "check_rows", check_rows)
         monkeypatch.setattr(state_table, "key_rows", key_rows)
         catch_up()
@@ -356,7 +360,8 @@ def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If only the snapshot's file is damaged, the leader keeps running and creates another, as often as necessary."""
-    real_create, checks = snapshot.create, []
+    real_create = snapshot.create
+    checks = []
 
     def create(uri: str, target: Path, *, checked: bool) -> snapshot.Snapshot:
         made = real_create(uri, target, checked=checked)
@@ -478,7 +483,8 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         follower.start()
         assert leader.node is not None
         assert follower.node is not None
-        ahead, behind = leader.node.engine, follower.node.engine
+        ahead = leader.node.engine
+        behind = follower.node.engine
         write_for(10, lambda: (incoming := behind.snapshots._incoming) is not None and incoming.checking is not None)
         to_leader = [(follower.address, leader.address)]
         cluster.network.block(to_leader)

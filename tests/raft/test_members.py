@@ -177,7 +177,8 @@ def test_a_follower_asks_the_leader() -> None:
     with a_node(term=5) as a:
         assert ask(a, AddMember("d:1", True)) == [("later", "no leader could be reached")]
         a.elections.follow(a.peer("b"), 5)
-        replies, lost = ask(a, AddMember("d:1", True)), ask(a, RemoveMember("c:1"))
+        replies = ask(a, AddMember("d:1", True))
+        lost = ask(a, RemoveMember("c:1"))
         progress: list[object] = []
         a.reconfiguration.ask_progress(progress.append)
         first, second, third = a.sent_to("b")

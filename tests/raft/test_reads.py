@@ -327,7 +327,8 @@ def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
     """A follower knows until when its copy is complete, by its own clock: the leader returns the follower's time stamp,
     and says how long before it was confirmed as the leader."""
     with a_node("11", committed=2) as a:
-        a.now, a.state.last_applied = 2.0, 2
+        a.now = 2.0
+        a.state.last_applied = 2
         a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
         a.read_index.tick()
         assert a.read_index.fresh_as_of == as_of

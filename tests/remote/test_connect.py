@@ -63,7 +63,8 @@ def served_by(node):
 @pytest.fixture
 def sent(monkeypatch):
     """The bodies of all messages between nodes and connected processes."""
-    bodies, send = [], ProcessConnection.send
+    bodies = []
+    send = ProcessConnection.send
     monkeypatch.setattr(ProcessConnection, "send", lambda self, body: (bodies.append(body), send(self, body)))
     return bodies
 
@@ -109,7 +110,8 @@ def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
 
 def test_a_process_cannot_make_the_node_write_a_file(tmp_path):
     with single(tmp_path / "n") as (_, address), connect(address) as d:
-        link, replies = link_of(copy_of(d)), []
+        link = link_of(copy_of(d))
+        replies = []
         request = lambda number: msg.MakeBackup(number, str(tmp_path / "backup"))  # noqa: E731
         wait_until(lambda: copy_of(d).call_and_wait(lambda: link.request(request, replies.append)), "it is sent")
         wait_until(lambda: bool(replies), "the node has closed the connection")
@@ -165,7 +167,8 @@ def test_a_process_removes_its_own_node(tmp_path):
 @pytest.mark.parametrize("change", ["restart", "wipe", "restore", "recover"])
 def test_another_cluster_at_the_same_address(tmp_path, change):
     """A process survives a restart of its cluster. If the cluster is another one now, the process stops."""
-    path, stopped = tmp_path / "n", []
+    path = tmp_path / "n"
+    stopped = []
     with ExitStack() as stack:
         with single(path) as (node, address):
             d = stack.enter_context(connect(address))
@@ -193,7 +196,8 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
 @pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
 def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
-    path, [address, elsewhere] = tmp_path / "n", free_addresses(2)
+    path = tmp_path / "n"
+    [address, elsewhere] = free_addresses(2)
     with single(path, address) as (node, _):
         node["a"] = 0
     shutil.copytree(path, tmp_path / "old")
@@ -340,8 +344,10 @@ def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
         node.update(dict.fromkeys(range(3)))
         if (child := os.fork()) == 0:
             try:
-                copy, late = copy_of(d), [0.0]
-                handle, copy.clock = copy.on_message, lambda: late[0]
+                copy = copy_of(d)
+                late = [0.0]
+                handle = copy.on_message
+                copy.clock = lambda: late[0]
 
                 def on_message(message):
                     if isinstance(message, msg.Rows):

@@ -61,8 +61,11 @@ def connect(node, address):
 
 def messages_of(d, monkeypatch):
     """Record the queries that a process sends, and the effects that it gets."""
-    copy, asked, effects = copy_of(d), [], []
-    post, on_message = copy.link.post, copy.on_message
+    copy = copy_of(d)
+    asked = []
+    effects = []
+    post = copy.link.post
+    on_message = copy.on_message
 
     def record_query(message):
         asked.extend([message] if isinstance(message, msg.AskQuery | msg.AskIndex | msg.Forward) else [])
@@ -181,7 +184,8 @@ def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
     ):
         node.update({f"large/{number}": bytes(100_000) for number in range(300)})
         d.barrier()
-        feed, scan = feed_of(node), QueryRead(lambda: None, Pairs(None))
+        feed = feed_of(node)
+        scan = QueryRead(lambda: None, Pairs(None))
         copy_of(d).call_and_wait(lambda: (copy_of(d).reads.submit(scan), copy_of(d).reads.step()))
         with standing_still(d):
             for number in range(200):
@@ -232,7 +236,8 @@ def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
 
 def test_get_many_is_one_query(connect, monkeypatch):
     """Copied keys need no query, unless they are read together with others. An oversized query is not sent."""
-    d, asked = connect("flags/"), []
+    d = connect("flags/")
+    asked = []
     submit = copy_of(d).reads.submit
     monkeypatch.setattr(copy_of(d).reads, "submit", lambda read: (asked.append(read), submit(read)))
     assert d.get_many(["flags/a", "flags/b"]) == {"flags/a": 1} and not asked
@@ -273,7 +278,8 @@ async def test_every_read_can_be_awaited(node, connect):
 @in_a_loop
 async def test_a_follower_begins_after_the_newest_entry_of_its_node(node, connect, earlier):
     """A process without a copy has not heard of the latest entries. They may be more than a page."""
-    d, log = connect(False), node.stream("log/")
+    d = connect(False)
+    log = node.stream("log/")
     node.transact(lambda t: [log.append("before", t) for _ in range(earlier)])
     with d.stream("log/").follow() as entries:
         log.append("after")
@@ -534,7 +540,8 @@ def test_a_watch_resumes_after_a_revision_that_the_process_has_not_heard_of_yet(
 
 def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, connect, monkeypatch):
     """Nor is it empty, if there was no earlier connection."""
-    reports, on_status = [], NetworkLink.on_status
+    reports = []
+    on_status = NetworkLink.on_status
     monkeypatch.setattr(NetworkLink, "on_status", lambda link, it: (reports.append(it), on_status(link, it)))
     connect(False).close()
     wait_until(lambda: not runner_of(node)._connected._processes, "the node has noticed")
@@ -551,7 +558,9 @@ def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monke
     monkeypatch.setattr(PartialCopy, "_resume", lambda self: None)
     node.update({f"flags/{number}": number for number in range(100)})
     d = connect("flags/")
-    copy, on_message, arriving = copy_of(d), copy_of(d).on_message, []
+    copy = copy_of(d)
+    on_message = copy_of(d).on_message
+    arriving = []
     monkeypatch.setattr(copy, "on_message", lambda it: (on_message(it), arriving.append(copy.is_receiving_state)))
     copy.call_and_wait(lambda: copy.link.move_on("it is told to"))
     d.barrier()

@@ -33,7 +33,8 @@ def node(open_node):
 
 @pytest.fixture
 def connect(node):
-    token, address = node.create_token("shop", write="shop/"), node.status().address
+    token = node.create_token("shop", write="shop/")
+    address = node.status().address
     return lambda: ReplicatedDict.connect(address, token=token, timeout=60)
 
 
@@ -46,7 +47,8 @@ def d(connect):
 @pytest.fixture
 def values(d, monkeypatch):
     """The values that the process is sent for its copy."""
-    found, on_message = [], copy_of(d).on_message
+    found = []
+    on_message = copy_of(d).on_message
 
     def record(message):
         effects = decode_effects(message.effects) if isinstance(message, msg.Effects) else []
@@ -200,7 +202,8 @@ def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
 @pytest.mark.parametrize("moves", [False, True])
 def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, write, moves):
     """Its first update still has the rights from before the token was updated."""
-    token, take_rights = node.create_token("shop", write="shop/"), PartialCopy._take_rights
+    token = node.create_token("shop", write="shop/")
+    take_rights = PartialCopy._take_rights
 
     def catch_up(copy):
         if not copy.has_state:

@@ -52,7 +52,8 @@ def test_a_function_that_gives_no_token(node, tmp_path):
 
 def test_copy_needs_the_right_to_read(node):
     """A prefix of which the token may read nothing is refused. One of which it may read a part is not."""
-    address, token = node.status().address, node.create_token("app", read="old/k")
+    address = node.status().address
+    token = node.create_token("app", read="old/k")
     with pytest.raises(AccessDenied, match=r"'app' may not read any keys that begin with 'new/'.*copy="):
         ReplicatedDict.connect(address, token=token, copy=["old/", "new/"], timeout=60)
     with ReplicatedDict.connect(address, token=token, copy="old/", timeout=60) as d:

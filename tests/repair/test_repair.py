@@ -334,7 +334,8 @@ def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
         wait_until(lambda: read_mark(trio.path).applied >= applied, "the mark includes the write")
     shutil.rmtree(trio.root / "n0")
     (trio.root / "older").rename(trio.root / "n0")
-    first, _ = trio.open(0), trio.open(1)
+    first = trio.open(0)
+    _ = trio.open(1)
     while first.status().applied_index <= read_mark(trio.path).applied:
         first["other"] = 1
     damage_database(trio.path)
@@ -347,7 +348,8 @@ def test_a_cluster_that_was_founded_anew_overwrites_no_intact_member(tmp_path):
         with trio.open(0), trio.open() as d:
             d["only here"] = 1
         shutil.rmtree(tmp_path / "n0")
-        first, late = trio.open(0), trio.open(1)
+        first = trio.open(0)
+        late = trio.open(1)
         for number in range(30):
             late[number] = 0
         first.transfer_leadership(trio.addresses[1])

@@ -25,7 +25,8 @@ from tests.support.clusters import free_addresses
 @contextmanager
 def child() -> Iterator[None]:
     """Fork a child, which runs until the block ends."""
-    (begun, say), (over, end) = os.pipe(), os.pipe()
+    begun, say = os.pipe()
+    over, end = os.pipe()
     pid = os.fork()
     if not pid:
         os.close(end)
@@ -85,8 +86,10 @@ def test_socket_for_processes(tmp_path: Path) -> None:
 def test_accepting_waits_for_no_other_thread(tmp_path: Path) -> None:
     """The node's thread does not wait for a thread that is forking or opening a file, because a signal handler in that
     thread may be waiting for the node. It accepts the connection later."""
-    listener, caller = unix.listen(tmp_path), unix.call(tmp_path)
-    begun, over = threading.Event(), threading.Event()
+    listener = unix.listen(tmp_path)
+    caller = unix.call(tmp_path)
+    begun = threading.Event()
+    over = threading.Event()
 
     def open_slowly() -> socket.socket:
         begun.set()

@@ -11,7 +11,8 @@ import pytest
 from replidict.runtime.memory import cgroup_limits, memory_limit
 from tests.support.concurrency import run
 
-V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw"
+V1 = "cgroup cgroup rw,memory"
+V2 = "cgroup2 cgroup2 rw"
 V1_FILE = "memory.limit_in_bytes"
 
 

@@ -59,8 +59,11 @@ def test_errors_are_those_of_the_socket(pair):
 @pytest.mark.skipif(nonblocking._library is None or not HAS_GIL, reason="this Python releases the GIL, or has none")
 def test_no_other_thread_runs_meanwhile(busy):
     """With a very long switch interval, another thread runs only if this one releases the GIL."""
-    (one, other), (reader, writer) = socket.socketpair(), pipe()
-    buffer, go, ran = nonblocking.Buffer(8), threading.Event(), []
+    one, other = socket.socketpair()
+    reader, writer = pipe()
+    buffer = nonblocking.Buffer(8)
+    go = threading.Event()
+    ran = []
     thread = threading.Thread(target=lambda: go.wait() and ran.append(True))
     thread.start()
     interval = sys.getswitchinterval()

@@ -75,11 +75,14 @@ def test_sleeping_as_planned_is_no_pause(times):
 def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
     """After a native call that holds the GIL for longer than the ttl, every error and log line names the cure."""
     d = any_dict
-    jobs, lock = d.queue("jobs/", ttl=2), d.lock("nightly", ttl=2)
+    jobs = d.queue("jobs/", ttl=2)
+    lock = d.lock("nightly", ttl=2)
     jobs.put("solve")
     candidate = d.run_as_leader("boss", lambda held: held.lost.wait(), ttl=2)
     wait_until(lambda: candidate.is_leader, "the candidate leads")
-    lease, job, _ = d.lease(ttl=2), jobs.get(), lock.acquire()
+    lease = d.lease(ttl=2)
+    job = jobs.get()
+    _ = lock.acquire()
     held = lock.held
     hold_the_gil(2.2)
     for call in (
@@ -129,7 +132,8 @@ def test_a_leader_names_the_pause(replidict_cluster, caplog):
 def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
     """Native calls that follow each other can delay a renewal too long, although none of them counts as a pause."""
     with Cluster(1) as cluster:
-        lease, node = cluster[0].lease(ttl=600), copy_of(cluster[0])
+        lease = cluster[0].lease(ttl=600)
+        node = copy_of(cluster[0])
         node.leases._gil_wait = lambda: gil_wait
         node.call_and_wait(lambda: (node.leases.elapse(600), node.leases.end_overdue()))
         with pytest.raises(LeaseLost, match="no renewal was acknowledged in time") as lost:
@@ -151,7 +155,8 @@ def test_a_write_is_refused_once_its_process_counts_the_lease_as_lost(d, option)
 
 def test_a_lease_whose_check_has_failed_stays_lost(d):
     """Also if a late renewal is acknowledged before the node has noticed the loss."""
-    lease, leases = d.lease(600), copy_of(d).leases
+    lease = d.lease(600)
+    leases = copy_of(d).leases
     with standing_still(d):
         leases.elapse(550)
         for _ in range(2):
@@ -163,7 +168,8 @@ def test_a_lease_whose_check_has_failed_stays_lost(d):
 def test_a_job_that_is_lost_with_its_lease_names_that_cause(d):
     """The log may end the job while the thread that has noticed the loss is still telling the lease's other users."""
     d.queue("jobs/").put("solve")
-    job, leases = d.queue("jobs/", ttl=600).get(), copy_of(d).leases
+    job = d.queue("jobs/", ttl=600).get()
+    leases = copy_of(d).leases
     lease = leases.for_lock(600, 1, lambda why: (leases.end([lease.id]), job.lost.wait(60)))
     leases.expire(lease, "no renewal was acknowledged in time")
     with pytest.raises(LeaseLost, match="no renewal"):
@@ -176,7 +182,9 @@ def test_every_loss_is_logged(caplog):
         d = cluster[0]
         with d.lease(600), d.lock("released", ttl=600):
             pass
-        lease, lock, kept = d.lease(600), d.lock("broken", ttl=6000), d.lock("kept", ttl=6000)
+        lease = d.lease(600)
+        lock = d.lock("broken", ttl=6000)
+        kept = d.lock("kept", ttl=6000)
         assert lock.acquire() and kept.acquire()
         d.break_lock("broken", token=lock.held.token)
         cluster.clock.advance(601)

@@ -7,11 +7,13 @@ from pysyncobj.poller import POLL_EVENT_TYPE
 
 from replidict.runtime.poller import FEW, make_poller
 
-READ, WRITE = POLL_EVENT_TYPE.READ, POLL_EVENT_TYPE.WRITE
+READ = POLL_EVENT_TYPE.READ
+WRITE = POLL_EVENT_TYPE.WRITE
 
 
 def test_events_arrive_for_many_sockets_until_they_are_unsubscribed():
-    poller, seen = make_poller(), {}
+    poller = make_poller()
+    seen = {}
 
     def events():
         seen.clear()

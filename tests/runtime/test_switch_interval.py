@@ -24,7 +24,8 @@ pytestmark = pytest.mark.skipif(not HAS_GIL, reason="without a GIL, no thread wa
 @pytest.fixture(autouse=True)
 def changes(monkeypatch):
     """The values to which the switch interval is set."""
-    found, set_interval = [], sys.setswitchinterval
+    found = []
+    set_interval = sys.setswitchinterval
     monkeypatch.setattr(sys, "setswitchinterval", lambda seconds: (found.append(seconds), set_interval(seconds)))
     yield found
     set_interval(DEFAULT)

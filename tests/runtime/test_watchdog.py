@@ -44,7 +44,8 @@ def test_what_counts_as_stuck(situation, verdict):
     def sample():
         return Sample(now * given["moves"], "f", given["uses_files"], now * given["own"], now * given["process"])
 
-    watchdog, verdicts = Watchdog("node", 5.0, sample, now), []
+    watchdog = Watchdog("node", 5.0, sample, now)
+    verdicts = []
     for check in range(40):
         now += given["interval"]
         stuck = watchdog.check(check * given["turns"], now)

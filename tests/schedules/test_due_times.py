@@ -26,7 +26,8 @@ def utc(text):
 )
 def test_daylight_saving_time(cron, start, expected):
     """A fixed time is due once a day, even if it is skipped or repeated. An hourly one is due every hour."""
-    times, time = DueTimes(cron, None, "Europe/Berlin"), utc(start)
+    times = DueTimes(cron, None, "Europe/Berlin")
+    time = utc(start)
     assert [f"{(time := times.after(time)):%m-%d %H:%M}" for _ in expected] == expected
 
 
@@ -34,7 +35,8 @@ def test_daylight_saving_time(cron, start, expected):
 @pytest.mark.parametrize("start", ["2027-03-27 22:00", "2027-10-30 22:00"])
 def test_the_latest_time_is_the_one_that_counting_finds(cron, start):
     """This holds on both nights on which the clocks change."""
-    times, start = DueTimes(cron, None, "Europe/Berlin"), utc(start)
+    times = DueTimes(cron, None, "Europe/Berlin")
+    start = utc(start)
     counted = None
     for until in (start + timedelta(minutes=10 * step) for step in range(36)):
         while (following := times.after(counted or start)) <= until:

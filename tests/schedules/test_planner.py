@@ -10,7 +10,9 @@ import pytest
 from replidict.schedules.due_times import DueTimes
 from replidict.schedules.planner import Planner
 
-MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 START = datetime(2027, 1, 1, tzinfo=UTC)
 
 
@@ -18,7 +20,11 @@ class World:
     """The true time, the record, and the jobs that were put."""
 
     def __init__(self, now=START):
-        self.now, self.record, self.jobs, self.writes, self.running = now, None, [], 0, []
+        self.now = now
+        self.record = None
+        self.jobs = []
+        self.writes = 0
+        self.running = []
 
     def open(self, cron=None, every=None, zone="UTC", error=timedelta()):
         self.running.append(process := Process(self, DueTimes(cron, every, zone), error))
@@ -39,14 +45,17 @@ class Process:
     """A process whose clock is wrong by `error`."""
 
     def __init__(self, world, times, error):
-        self.world, self.error, self.planner = world, error, Planner(times, world.now + error)
+        self.world = world
+        self.error = error
+        self.planner = Planner(times, world.now + error)
         self.look(may_put=False)
 
     def look(self, may_put=True):
         world = self.world
         plan = self.planner.plan(world.record, world.now + self.error, may_put=may_put)
         if plan.record != world.record:
-            world.record, world.writes = plan.record, world.writes + 1
+            world.record = plan.record
+            world.writes = world.writes + 1
             world.jobs += [plan.due] if plan.due else []
             self.planner.note(plan.record)
 
@@ -112,7 +121,8 @@ def test_a_clock_that_was_far_ahead_does_not_silence_the_schedule(restarts, wron
     process = world.open(every=3600, error=wrong_from_the_start * 100 * HOUR)
     process.error = 100 * HOUR
     world.run(2 * HOUR)
-    early, world.jobs = world.hours(), []
+    early = world.hours()
+    world.jobs = []
     assert early[-2:] == [101, 102]
     process.error = timedelta()
     if restarts:
@@ -128,7 +138,8 @@ def test_a_clock_that_was_far_ahead_does_not_silence_the_schedule(restarts, wron
 def test_removing_the_record_undoes_a_jump_and_repeats_no_time(jumps):
     """This is what the warning about a wrong clock recommends. The processes keep running."""
     world = World()
-    process, _ = world.open(every=3600), world.open(every=3600)
+    process = world.open(every=3600)
+    _ = world.open(every=3600)
     world.run(2.5 * HOUR)
     for hours in jumps:
         process.error = hours * HOUR
@@ -179,7 +190,8 @@ def test_a_running_process_restores_a_record_that_was_removed_or_reverted():
 @pytest.mark.parametrize("seed", range(20))
 def test_no_time_is_put_twice_whatever_the_clocks_do(seed):
     """Processes with different definitions come and go, and their clocks jump by minutes or by days."""
-    world, rng = World(), random.Random(seed)
+    world = World()
+    rng = random.Random(seed)
     for _ in range(100):
         error = rng.choice([0, 0, MINUTE / HOUR, 1, 24]) * rng.uniform(-3, 3) * HOUR
         if len(world.running) < 3:

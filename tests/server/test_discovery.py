@@ -52,7 +52,8 @@ def start(tmp_path):
 @pytest.fixture
 def names(monkeypatch):
     """Maps host names that end in `.test` to IP addresses."""
-    known, resolve = {}, sockets.resolve
+    known = {}
+    resolve = sockets.resolve
 
     def resolve_test_names(host, port, flags=0):
         if flags or not host.endswith(".test"):
@@ -181,7 +182,8 @@ def test_a_function_is_called_in_the_program_until_it_answers(start, share):
 
 def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monkeypatch):
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
-    released, calls = threading.Event(), count()
+    released = threading.Event()
+    calls = count()
     try:
         with start(*free_addresses(1), lambda: (next(calls), released.wait()), voter_count=1) as d:
             waits_for(d, "has not returned within")
@@ -195,7 +197,9 @@ def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
     """Its first call never returns."""
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
     monkeypatch.setattr(discover_source, "REPEAT_LOOKUP_AFTER", (0.2, 0.2))
-    [own], released, calls = free_addresses(1), threading.Event(), count()
+    [own] = free_addresses(1)
+    released = threading.Event()
+    calls = count()
     try:
         one_cluster([start(own, lambda: [own] if next(calls) or released.wait() else [], share=share, voter_count=1)])
     finally:
@@ -353,7 +357,8 @@ def test_asyncio_and_uris_take_the_same_arguments(tmp_path):
     assert asyncio.run(main()) == 1
 
 
-A, B = "127.0.0.1:7001", "127.0.0.1:7002"
+A = "127.0.0.1:7001"
+B = "127.0.0.1:7002"
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,10 @@ from tests.support.internals import copy_of
 
 def test_ttls_are_encoded_in_steps(tmp_path, monkeypatch):
     """Otherwise each program that starts would hold up all writes. Those made in between reach it through the log."""
-    send, encode, steps, encoded = log_feed.LogFeed.send, coordination.encode_deadline, [], Counter()
+    send = log_feed.LogFeed.send
+    encode = coordination.encode_deadline
+    steps = []
+    encoded = Counter()
 
     def counting(record):
         encoded[len(steps)] += 1

@@ -20,7 +20,10 @@ class Machines:
     """Directories with numbers, and the addresses that `discover=` lists."""
 
     def __init__(self, root, opened):
-        self.root, self._opened, self.nodes, self.listed = root, opened, {}, []
+        self.root = root
+        self._opened = opened
+        self.nodes = {}
+        self.listed = []
 
     def open(self, number, address):
         how = {"address": address, "discover": lambda: self.listed, "timeout": 60, **credentials()}

@@ -282,7 +282,8 @@ def test_other_options_that_have_no_effect(tmp_path: Path, caplog: pytest.LogCap
 def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a server reloads a program with other options, opening the dict waits until the last program with the old
     options has closed it."""
-    met, sleep = threading.Event(), time.sleep
+    met = threading.Event()
+    sleep = time.sleep
 
     def look_again(seconds: float) -> None:
         if seconds == attached_runner.RECONNECT_DELAY:
@@ -314,7 +315,8 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
     forbids that. With `share=True` it can."""
     d: Dict = ReplicatedDict(tmp_path / "d", options=QUICK)
     d["a"] = 1
-    (closed, close), (answer, say) = os.pipe(), os.pipe()
+    closed, close = os.pipe()
+    answer, say = os.pipe()
     child = os.fork()
     if not child:
         os.close(close)

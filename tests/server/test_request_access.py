@@ -109,9 +109,11 @@ def test_a_token_cannot_crowd_out_others(both, monkeypatch):
     monkeypatch.setattr(admission, "CLIENTS_MAX", 8)
     monkeypatch.setitem(request_handler.TOKEN_POOLS, "watches", 4)
     node, token = both
-    address, other = node.status().address, node.create_token("other", read=["other/"])
+    address = node.status().address
+    other = node.create_token("other", read=["other/"])
     with ExitStack() as stack:
-        clients, watches = [], []
+        clients = []
+        watches = []
         with pytest.raises(ReplidictError, match="no room for more clients with this token"):
             while len(clients) < 8:
                 clients.append(stack.enter_context(client_with(node, token)))
@@ -127,7 +129,8 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
     """Decoded data can be many times larger. Of a large value, only the structure is checked. The rest is refused."""
     node, token = both
     monkeypatch.setattr(request_handler, "decode", None)
-    value, entry = ["x" * 1000] * 300, msg.EncodedEntry(KEY, encode(bytes(200)))
+    value = ["x" * 1000] * 300
+    entry = msg.EncodedEntry(KEY, encode(bytes(200)))
     with client_with(node, token) as client:
         client.request(msg.SetRequest, KEY, encode(value))
         assert node["app/key"] == value
@@ -145,8 +148,11 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
 def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     """A set of numbers with the same hash would hold the GIL for minutes. Over HTTP, it still reads as a list."""
     node, token = both
-    numbers, built, build = {number * (2**61 - 1) for number in range(3000)}, [], decoding.build_container
-    data, shown = encode(numbers), to_json(numbers)
+    numbers = {number * (2**61 - 1) for number in range(3000)}
+    built = []
+    build = decoding.build_container
+    data = encode(numbers)
+    shown = to_json(numbers)
     monkeypatch.setattr(decoding, "build_container", lambda code, parts: built.append(code) or build(code, parts))
     with client_with(node, token) as client, serving(node) as (port, _), EventSource(port) as watch:
         client.request(msg.SetRequest, KEY, data)
@@ -165,7 +171,9 @@ def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch, with_acce
     node, token = both
     token = token if with_access_token else PORT_TOKEN
     node.update({"app/large": [*range(10_000)], "app/huge": [2**600_000]})
-    threads, convert, headers = [], requests.to_json, {"Authorization": f"Bearer {token}"}
+    threads = []
+    convert = requests.to_json
+    headers = {"Authorization": f"Bearer {token}"}
     monkeypatch.setattr(
         requests, "to_json", lambda *given: threads.append(threading.current_thread().name) or convert(*given)
     )
@@ -239,7 +247,8 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
             return bytes(data)
 
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60, codec=Codec()) as (node,):
-        handler, value = wire_of(node).clients.on_request.__self__, b"a" + bytes(300_000)
+        handler = wire_of(node).clients.on_request.__self__
+        value = b"a" + bytes(300_000)
         with client_with(node, node.create_token("app", write="app/")) as client:
             client.request(msg.SetRequest, KEY, encode(value))
             assert decode(client.request(msg.GetRequest, KEY, False).value) == value[::-1]
@@ -272,7 +281,8 @@ def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
 
 def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
     """Without a leader, the reads that check its revision would pile up. HTTP uses the dict's own watches."""
-    node, reads = both[0], []
+    node = both[0]
+    reads = []
     monkeypatch.setattr(node._core.copy.reads, "submit", reads.append)
     node.watch(after=10**9).close()
     with client_with(*both) as client:
@@ -339,7 +349,9 @@ def answers_to(client, kind, fields):
 def test_any_requests(both, caplog, seed):
     """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""
     node, token = both
-    chance, before, served = random.Random(seed), of_others(node), set()
+    chance = random.Random(seed)
+    before = of_others(node)
+    served = set()
     client = client_with(node, token)
     for kind in get_args(msg.Request) * 25:
         fields = [made_up(field.type, chance, field.name) for field in inspect.type_info(kind).fields[2:]]
@@ -361,7 +373,8 @@ def test_any_requests(both, caplog, seed):
 def test_any_bytes(both, caplog):
     """A frame that is not a request ends only its own connection."""
     node, token = both
-    chance, before = random.Random(0), of_others(node)
+    chance = random.Random(0)
+    before = of_others(node)
     request = msgspec.msgpack.encode(msg.SetRequest(1, 60.0, KEY, encode("value")))
     with_extra_field = bytes([request[0] + 1]) + request[1:]
     bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]

@@ -32,7 +32,9 @@ class Old:
     """A cluster of three that was written to and closed. A test can open its nodes again."""
 
     def __init__(self, root: Path, stack: ExitStack, **arguments: Any) -> None:
-        self.root, self._stack, self._arguments = root, stack, arguments
+        self.root = root
+        self._stack = stack
+        self._arguments = arguments
         with cluster(root, **arguments) as nodes:
             nodes[0]["k"] = "before"
             self.addresses = [str(node.status().address) for node in nodes]
@@ -146,7 +148,8 @@ def test_an_old_member_with_long_answers(
     old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever an old member answers, the founder logs only a few short lines about it."""
-    mad, asked = old.open(1), []
+    mad = old.open(1)
+    asked = []
 
     def answer(request: SupersedeRequest) -> None:
         asked.append(request)
@@ -251,7 +254,8 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
     with cluster(tmp_path, **given("secret", certificates)) as nodes:
         nodes[0]["k"] = 1
         status = nodes[0].status()
-        address, cluster_id = str(status.address), str(status.cluster_id)
+        address = str(status.address)
+        cluster_id = str(status.cluster_id)
         caplog.clear()
         with Client(address, security=certificates.security("secret", address)) as client:
 

@@ -68,7 +68,8 @@ def test_every_query_and_message_declares_what_it_touches():
 
 def test_no_query_of_a_token_falls_through(d, monkeypatch):
     """One without a rule is refused, and so is one whose rule neither checks nor filters anything."""
-    access, rules = Access("app", ("own/",), ()), token_answers.TOUCHES
+    access = Access("app", ("own/",), ())
+    rules = token_answers.TOUCHES
     monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
     monkeypatch.delitem(rules, q.Count)
     for query in (q.Pairs(None), q.Count(b"")):
@@ -157,7 +158,8 @@ def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, toke
     node.queue("flags/q/").put(1)
     with node.lease(600) as lease, node.lock("flags/lock"), node.queue("other/q/").get(), node.queue("flags/q/").get():
         node.set("flags/a", 1, lease=lease)
-        leases, requests = [*node_of(node).leases.held], node_of(node).locks.open
+        leases = [*node_of(node).leases.held]
+        requests = node_of(node).locks.open
         with holder_of(node, token) as holder, holder_of(node, token) as side:
             holder.connect(EVERYTHING)
             assert holder.ask(q.Holders(None)).holders and holder.ask(q.Jobs("flags/q/", "running", 0, None))
@@ -173,7 +175,9 @@ def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, toke
 
 def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
     """The other writes of the batch are applied."""
-    key, value, options = encode_key("own/a"), encode(1), Options()
+    key = encode_key("own/a")
+    value = encode(1)
+    options = Options()
     bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\x92\x01")]), cmd.Put(b"\xd9\x05own/a", value)]
     bad += [cmd.Transact([], [cmd.Enqueue(cmd.Append("own/s/", b"", None))]), cmd.Put(key, b"\x91" * 2**19)]
     bad += [cmd.Put(encode_key("own/" * options.max_key_bytes), value), cmd.Put(key, encode(bytes(2**22 + 1000)))]
@@ -228,9 +232,11 @@ def test_a_forked_child_keeps_to_the_limits_of_a_batch(node, token):
 
 def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
     """Both send fewer of them at a time."""
-    token, content = node.create_token("all", write=""), {(n, bytes(4000)): n for n in range(3)}
+    token = node.create_token("all", write="")
+    content = {(n, bytes(4000)): n for n in range(3)}
     node.update(content)
-    past, file = Archive(tmp_path / "node").at(), tmp_path / "export"
+    past = Archive(tmp_path / "node").at()
+    file = tmp_path / "export"
     file.write_text(run(node, "export", REPLIDICT_TOKEN=token).stdout)
     node.clear()
     with connect(node, token, copy=False) as d:
@@ -242,7 +248,8 @@ def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
 
 def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
     """A set or a huge number in it would take most of a second. Each call is refused, and the program goes on."""
-    token, key = node.create_token("all", write=""), (1.5, 2**40_000)
+    token = node.create_token("all", write="")
+    key = (1.5, 2**40_000)
     with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
         for call in (d.get, d.watch, d.delete):
             with pytest.raises(ReplidictError, match="over 4,096 bytes"):
@@ -434,7 +441,8 @@ def test_random_messages(node, token, seed, caplog):
     node.queue("other/q/").put(CANARY, unique=CANARY)
     node.queue(f"other/{CANARY}/").put(1)
     with node.lock("other/lock", info=CANARY, ttl=600) as held, node.queue("other/q/", ttl=600).get() as job:
-        before, copy = dict(node), node_of(node)
+        before = dict(node)
+        copy = node_of(node)
         generator = Generator(seed, [*copy.leases.held, *dict(copy.locks.open), *copy.machine.sessions, held.token])
         steps = 0
         while steps < 200:

@@ -33,9 +33,11 @@ def test_pyinstaller(tmp_path):
     build = [sys.executable, "-m", "PyInstaller", "--onefile", "--log-level=WARN", *unused, "program.py"]
     settings = {"PYINSTALLER_CONFIG_DIR": str(tmp_path), "PYINSTALLER_ZLIB_COMPRESSION_LEVEL": "1"}
     subprocess.run(build, cwd=tmp_path, env=os.environ | settings, check=True)
-    path, unpacked = tmp_path / "d", tmp_path / "unpacked"
+    path = tmp_path / "d"
+    unpacked = tmp_path / "unpacked"
     unpacked.mkdir()
-    command, environment = [tmp_path / "dist" / "program", path], os.environ | {"TMPDIR": str(unpacked)}
+    command = [tmp_path / "dist" / "program", path]
+    environment = os.environ | {"TMPDIR": str(unpacked)}
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
         assert program.stdout.readline() == b"1\n"
         node = running(path)

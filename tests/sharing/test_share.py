@@ -142,7 +142,8 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
     def begin(d: Dict) -> Awaitable[list[Any]]:
-        watches, request.scope["dict"] = streams.Watches(StoredValues(d)), d
+        watches = streams.Watches(StoredValues(d))
+        request.scope["dict"] = d
         return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
     assert before_attaching(tmp_path, begin) == "'EventStream Problem'"
@@ -200,7 +201,8 @@ def test_a_dead_process_holds_no_lease(tmp_path: Path, restarted: bool) -> None:
 
 
 def _hold(d: Dict) -> None:
-    lease, lock = d.lease(60.0), d.lock("x", ttl=60.0)
+    lease = d.lease(60.0)
+    lock = d.lock("x", ttl=60.0)
     assert lock.acquire()
     d.set("mine", 1, lease=lease)
     kept.extend([lease, lock])
@@ -464,8 +466,11 @@ assert d.get("b", linearizable=True) == 2
 
 def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that attaches is sent the state only once, however much is written while it loads the state."""
-    begun, loading, written = list[int](), threading.Event(), threading.Event()
-    begin, load = LogFeed._begin_state, RemoteCopy._load
+    begun = list[int]()
+    loading = threading.Event()
+    written = threading.Event()
+    begin = LogFeed._begin_state
+    load = RemoteCopy._load
 
     def begin_state(self: LogFeed) -> None:
         begun.append(self._node.machine.applied_index)

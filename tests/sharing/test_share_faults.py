@@ -230,7 +230,8 @@ def only_sending(d: Dict) -> AbstractContextManager[None]:
 
 def forget_the_log(d: Dict) -> None:
     """Write until the node has deleted all entries that are in its log now."""
-    log, applied = node_of(d).store.log, d.status().applied_index
+    log = node_of(d).store.log
+    applied = d.status().applied_index
     while log.start.index < applied:
         d["large"] = bytes(2**21)
 
@@ -241,7 +242,8 @@ def test_a_lock_that_is_granted_while_its_process_lags(tmp_path: Path, taken_awa
     lock that it requested, or whether the lock was granted and then broken."""
     with served(tmp_path, options=SHORT_LOG) as d, opened(tmp_path) as late, ThreadPoolExecutor() as pool:
         late["a"] = 1
-        first, second = d.lock("x", ttl=WITHIN), late.lock("x", ttl=WITHIN)
+        first = d.lock("x", ttl=WITHIN)
+        second = late.lock("x", ttl=WITHIN)
         assert first.acquire()
         with only_sending(late):
             d["large"] = bytes(2**21)  # more than the connection can queue
@@ -359,7 +361,8 @@ def test_a_closed_connection_is_forgotten() -> None:
 def test_the_last_frames_are_received() -> None:
     """A frame that was sent before the other end closed the connection is received, also if something is sent
     meanwhile: it may say why the node has stopped."""
-    poller, heard = createPoller("auto"), list[bytes]()
+    poller = createPoller("auto")
+    heard = list[bytes]()
     mine, other = socket.socketpair()
     mine.setblocking(False)
     connection = unix.UnixConnection(mine, poller, lambda body: heard.append(bytes(body)))

@@ -25,7 +25,8 @@ def start(cluster: Cluster, standbys: int) -> None:
 def a_standby_has_a_voters_address(cluster: Cluster) -> None:
     """A leader that is cut off together with that standby has no majority, and stops answering reads."""
     start(cluster, standbys=1)
-    first, standby = leader(cluster), cluster.machines["s0:7000"]
+    first = leader(cluster)
+    standby = cluster.machines["s0:7000"]
     moved, other = (each for each in cluster.machines.values() if each not in (first, standby))
     for machine, address in ((moved, standby.address), (standby, moved.address)):
         machine.crash()

@@ -103,7 +103,8 @@ class AllFaults(Nemesis):
     def _limit_one_way(self, limits: dict[tuple[str, str], Any], choices: Sequence[int]) -> bool:
         """Limit either what a machine sends or what it receives. It is often the leader."""
         address = (self._rng.choice((self._leader(), None)) or self._machine()).address
-        sends, limit = self._rng.random() < 0.5, self._rng.choice(choices)
+        sends = self._rng.random() < 0.5
+        limit = self._rng.choice(choices)
         for other in self._cluster.machines:
             direction = (address, other) if sends else (other, address)
             limits[direction] = limit
@@ -130,7 +131,8 @@ class AllFaults(Nemesis):
         return True
 
     def _fault(self, crash: bool) -> Fault:
-        point, skip = self._rng.choice(POINTS), self._rng.randint(0, 3)
+        point = self._rng.choice(POINTS)
+        skip = self._rng.randint(0, 3)
         return Fault(point, skip, crash, memory=skip % 2 == 1)
 
     def _disk(self, *, crash: bool) -> bool:
@@ -213,7 +215,8 @@ def back_up(machine: Machine, *, crashes: bool) -> None:
     def before_step(node: SimulatedNode) -> None:
         nonlocal crashes
         if crashes and node.store.term_pending:
-            disk_of(machine).fault, crashes = Fault("committed", 0, True), False
+            disk_of(machine).fault = Fault("committed", 0, True)
+            crashes = False
         node.call(node.store.flush)
 
     machine.before_step = before_step

@@ -19,7 +19,8 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.member_scenarios import change, made
 from tests.simulator.scenarios import a_leader, leader, put, until, without_handovers
 
-REPLACE_AFTER, FORGET_AFTER = 15.0, 25.0
+REPLACE_AFTER = 15.0
+FORGET_AFTER = 25.0
 
 # -- helpers ----------------------------------------------------------------------------------------------------------
 
@@ -61,7 +62,8 @@ def start(
 
 def ask_to_join(cluster: Cluster, wanted: AddMember, seconds: float) -> tuple[Verdict, str]:
     """Repeat a request to join until it is granted or refused, or the time is up. Returns the last answer."""
-    deadline, answer = cluster.loop.now + seconds, ("later", "no leader")
+    deadline = cluster.loop.now + seconds
+    answer = ("later", "no leader")
     while cluster.loop.now < deadline and answer[0] not in ("done", "never"):
         answers = [] if (machine := leader(cluster)) is None else change(machine, wanted)
         wait(cluster, 0.2)
@@ -103,14 +105,18 @@ def join(
     priority: int = 1,
 ) -> Machine:
     machine = wipe(cluster, address)
-    machine.voter, machine.voter_count, machine.zone, machine.leader_priority = voter, voter_count, zone, priority
+    machine.voter = voter
+    machine.voter_count = voter_count
+    machine.zone = zone
+    machine.leader_priority = priority
     expect(cluster, enter(cluster, machine, 10), f"{address} joins")
     return machine
 
 
 def begin_closing(machine: Machine) -> None:
     """Close a node as `NodeRunner.close` does: it keeps running until it may stop, or until its time is up."""
-    node, loop = machine.node, machine.cluster.loop
+    node = machine.node
+    loop = machine.cluster.loop
     deadline = loop.now + HAND_OVER_WITHIN
 
     def poll(call: Call[bool] | None) -> None:
@@ -363,7 +369,8 @@ def forgotten_members_return(cluster: Cluster) -> None:
     """Silent standbys and read replicas are forgotten, and come back as what they were, restarted or reconnected. A
     member that doesn't use `discover` is never forgotten."""
     first, _, (stopped, cut_off) = start(cluster, standbys=2)
-    reader, other = join(cluster, "reader:7000", voter=False), join(cluster, "other:7000", voter_count=None)
+    reader = join(cluster, "reader:7000", voter=False)
+    other = join(cluster, "other:7000", voter_count=None)
     wait(cluster, 7)
     before = members(cluster)
     for machine in (stopped, reader, other):
@@ -422,7 +429,8 @@ def every_disk_is_lost_in_turn(cluster: Cluster) -> None:
 def an_address_is_used_twice(cluster: Cluster) -> None:
     """A newcomer doesn't replace a member that is connected, even if calls to the address reach the newcomer."""
     _, (member, _), _ = start(cluster, standbys=0)
-    before, node_id = members(cluster), cluster.new_identity()
+    before = members(cluster)
+    node_id = cluster.new_identity()
     cluster.answers_at[member.address] = node_id
     verdict, why = ask_to_join(cluster, AddMember(member.address, True, node_id, 3), 8)
     expect(cluster, verdict == "later" and "that node is running" in why and members(cluster) == before, why)
@@ -431,7 +439,8 @@ def an_address_is_used_twice(cluster: Cluster) -> None:
 def a_newcomer_claims_an_address(cluster: Cluster) -> None:
     """A newcomer doesn't replace a member that is down, if calls to the address reach nobody, or another node."""
     _, (member, _), _ = start(cluster, standbys=0)
-    before, wanted = members(cluster), AddMember(member.address, True, cluster.new_identity(), 3)
+    before = members(cluster)
+    wanted = AddMember(member.address, True, cluster.new_identity(), 3)
     member.crash()
     verdict, why = ask_to_join(cluster, wanted, 8)
     expect(cluster, verdict == "later" and "once it can reach this node" in why, why)

@@ -68,7 +68,10 @@ class Teller:
     """Runs transactions on one machine in simulated time, as `transact` does."""
 
     def __init__(self, name: str, machine: Machine, told: list[Operation], rng: random.Random) -> None:
-        self.name, self._machine, self._told, self._rng = name, machine, told, rng
+        self.name = name
+        self._machine = machine
+        self._told = told
+        self._rng = rng
         self._count = 0
         self._pending: tuple[int, float, cmd.Transact, Write] | None = None
         self._seen_values: dict[Any, Any] = {}
@@ -91,7 +94,8 @@ class Teller:
             self._later()
             return
         self._count += 1
-        node, options = machine.node, machine.cluster.options
+        node = machine.node
+        options = machine.cluster.options
         state = TransactionState(node, Keyspace(node, options), ValueCodec(DEFAULT_CODEC, options))
         t: T = Transaction(state)
         bodies: list[Callable[[T], None]] = [
@@ -116,7 +120,8 @@ class Teller:
         machine.cluster.loop.after(2.0, partial(self._give_up, incarnation, write))
 
     def _give_up(self, incarnation: int, write: Write) -> None:
-        machine, waits = self._machine, self._pending is not None and self._pending[3] is write
+        machine = self._machine
+        waits = self._pending is not None and self._pending[3] is write
         if waits and machine.incarnation == incarnation and machine.node is not None:
             if not machine.node.proposals.give_up(write):
                 self.unknown()

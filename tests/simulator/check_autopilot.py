@@ -50,7 +50,8 @@ class AutopilotChecks:
         assert machine.node is not None
         if machine.node.engine.state.members.autopilot is None:
             return
-        node_id, now = machine.disk.node_id, self._cluster.loop.now
+        node_id = machine.disk.node_id
+        now = self._cluster.loop.now
         since, last = self._streaks.pop(node_id, (now, now))
         self._ran_at[node_id] = now
         if machine.node.engine.autopilot.closing:
@@ -66,7 +67,8 @@ class AutopilotChecks:
 
     def _is_live(self, machine: Machine) -> bool:
         assert machine.node is not None
-        engine, network = machine.node.engine, self._cluster.network
+        engine = machine.node.engine
+        network = self._cluster.network
         if not engine.elections.leader_is_alive() or engine.state.leader is None or network.filter is not None:
             return False
         if any(machine.address in link for link in (*network.blocked, *network.slow, *network.bandwidth)):
@@ -85,11 +87,13 @@ class AutopilotChecks:
                         self._check_tolerance(leader, change, MemberSet.of(entry.index, command))
 
     def _check_eviction(self, leader: Machine, change: MemberChange) -> None:
-        members, options = leader.node.engine.state.members, leader.node.engine.state.options
+        members = leader.node.engine.state.members
+        options = leader.node.engine.state.options
         limits = {"demoted": options.replace_after, "forgotten": options.forget_after, "replaced": 0.0}
         if change.action not in limits:
             return
-        node_id, live_at = self._cluster.checker.members.identity(members, change.address), self._steady_at
+        node_id = self._cluster.checker.members.identity(members, change.address)
+        live_at = self._steady_at
         if change.action == "demoted":
             moves = [each.action for each in members.changes if each.action in ("promoted", "demoted")]
             has_successor = moves[-1:] == ["promoted"] and len(members.voters) > members.autopilot.voter_count
@@ -104,7 +108,9 @@ class AutopilotChecks:
     def _check_tolerance(self, leader: Machine, change: MemberChange, after: MemberSet) -> None:
         if change.action not in ("promoted", "demoted"):
             return
-        before, now, count = leader.node.engine.state.members, self._cluster.loop.now, after.autopilot.voter_count
+        before = leader.node.engine.state.members
+        now = self._cluster.loop.now
+        count = after.autopilot.voter_count
         node_id = self._cluster.checker.members.identity(before, change.address)
         running = {machine.member for machine in self._cluster.machines.values() if machine.reachable}
         if change.action == "promoted":

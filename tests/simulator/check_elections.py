@@ -67,7 +67,8 @@ class ElectionChecks:
 
     def vote_stored(self, machine: Machine, vote: schema.Vote) -> None:
         """Called just before a vote is committed on a node's disk."""
-        known, address = disk_of(machine).shadow.vote, machine.address
+        known = disk_of(machine).shadow.vote
+        address = machine.address
         if vote.term < known.term:
             raise Violation("terms", f"{address}: the term on disk goes back from {known} to {vote}")
         if vote.term == known.term and known.voted_for is not None and vote.voted_for != known.voted_for:

@@ -78,7 +78,8 @@ class LevelChecks:
             return
         self.raised += 1
         assert machine.node is not None
-        checks, members = self._cluster.checker.members, machine.node.engine.state.members
+        checks = self._cluster.checker.members
+        members = machine.node.engine.state.members
         for address in sorted(members.all):
             if self._best.get(checks.identity(members, address), OLDEST.level) < needed(command):
                 raise Violation("levels", f"{machine.address} raises the level, and {address} never knew it")

@@ -34,7 +34,8 @@ class LogChecks:
 
     def written(self, machine: Machine, writes: list[Write]) -> None:
         """Called just before a transaction is committed on a node's disk."""
-        shadow, address = disk_of(machine).shadow, machine.address
+        shadow = disk_of(machine).shadow
+        address = machine.address
         start = next((write for write in reversed(writes) if isinstance(write, schema.LogStart)), shadow.start)
         if start.index < shadow.start.index:
             raise Violation(
@@ -70,7 +71,8 @@ class LogChecks:
 
     def acknowledges(self, machine: Machine, leader: str, reply: AppendReply) -> None:
         """Check that the acknowledged entries are on the follower's disk, and that they match the leader's log."""
-        shadow, index = disk_of(machine).shadow, reply.match_index
+        shadow = disk_of(machine).shadow
+        index = reply.match_index
         if index > shadow.last_index():
             raise Violation(
                 "durability", f"{machine.address} acknowledges {index}; on disk up to {shadow.last_index()}"

@@ -131,7 +131,8 @@ class MemberChecks:
         the index is the same, the entry in the log is not committed, and will be cut off."""
         assert machine.node is not None
         engine = machine.node.engine
-        members, expected = engine.state.members, self.by_log(engine.log)
+        members = engine.state.members
+        expected = self.by_log(engine.log)
         if members != expected and (members.index < expected.index or members not in self._committed):
             raise Violation(
                 "configuration", f"{machine.address} goes by {members}; its log, or what is committed, says {expected}"

@@ -95,7 +95,8 @@ class StateChecks:
         node = machine.node
         assert node is not None
         if node.is_readable:
-            revision, before = node.machine.revision, self._shown.get(machine.disk.node_id, 0)
+            revision = node.machine.revision
+            before = self._shown.get(machine.disk.node_id, 0)
             if revision < before:
                 raise Violation("plain reads", f"{machine.address} shows revision {revision} after {before}")
             self._shown[machine.disk.node_id] = revision

@@ -117,7 +117,8 @@ class Client:
     def _node_ended(self) -> None:
         """The node's process has ended, and with it the client's call. If the write was never sent, it certainly has no
         effect."""
-        call, self._present = self._present, None
+        call = self._present
+        self._present = None
         if self._timer is not None:
             self._timer.cancel()
         if call is not None and not call.settled:
@@ -152,7 +153,8 @@ class Client:
         return marker, encode(f"{marker}|{padding}")
 
     def _begin(self) -> None:
-        machine, rng = self._machine, self._rng
+        machine = self._machine
+        rng = self._rng
         if self._stopped or machine.node is None or self._present is not None:
             return
         self._count += 1
@@ -368,12 +370,15 @@ def _plain(call: Call, result: cmd.Result) -> Any:
 
 def _operation(call: Call, ret: float | None, result: Any) -> Operation:
     """Return the operation for the history. A `setdefault` counts as an `add`, or as a read if the key existed."""
-    kind, argument = call.kind, call.argument
+    kind = call.kind
+    argument = call.argument
     if kind == "setdefault":
         if ret is None or result == argument:
-            kind, result = "add", None if ret is None else True
+            kind = "add"
+            result = None if ret is None else True
         else:
-            kind, argument = "get", None
+            kind = "get"
+            argument = None
     return Operation(call.client, call.called, ret, kind, call.key, argument, result)
 
 

@@ -30,7 +30,9 @@ class Clone(Machine):
         world.new_disk = lambda machine, beginning: Disk(machine.address, beginning)
         super().__init__(world, original.address, world.founding([original.address]))
         original.disk._anchor.backup(self.disk._anchor)
-        self.disk.node_id, self.release, self.original = original.disk.node_id, original.release, original
+        self.disk.node_id = original.disk.node_id
+        self.release = original.release
+        self.original = original
         self.endpoint = f"{self.address} clone {len(world.network.ends)}"
         self.differs = True  # it may stop although its disk has no fault
         self.failure: ReplidictError | None = None

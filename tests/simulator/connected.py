@@ -48,10 +48,19 @@ class SimulatedEnd:
     def __init__(
         self, world: World, rng: random.Random, name: str, clock: Callable[[], float], run: Callable[..., object]
     ) -> None:
-        self._world, self._rng, self.name, self._clock, self.run = world, rng, name, clock, run
-        self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
-        self.token_id, self.old_secret = None, False
-        self.unread, self._free_at = 0, 0.0
+        self._world = world
+        self._rng = rng
+        self.name = name
+        self._clock = clock
+        self.run = run
+        self.dead = False
+        self.why = ""
+        self.received_at = 0.0
+        self.opened = False
+        self.token_id = None
+        self.old_secret = False
+        self.unread = 0
+        self._free_at = 0.0
         self.arriving = self._sent = self._delivered = 0
         self._in_flight: deque[tuple[Callable[[], None], int]] = deque()  # each event with its bytes
         self.listen(lambda body: None, lambda: None)
@@ -69,7 +78,8 @@ class SimulatedEnd:
         return self.unread >= FULL_FRAMES
 
     def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
-        self._on_message, self._on_activity = on_message, on_activity
+        self._on_message = on_message
+        self._on_activity = on_activity
 
     def is_open(self) -> bool:
         if self.dead:
@@ -97,7 +107,8 @@ class SimulatedEnd:
 
     def close(self, why: str = "closed") -> None:
         if not self.dead:
-            self.dead, self.why = True, why
+            self.dead = True
+            self.why = why
             self._on_activity()
             self.post(partial(self.other.close, "the other side closed it"))
 
@@ -110,7 +121,8 @@ class SimulatedEnd:
         self._world.loop.after(delay + self._rng.uniform(0.0002, 0.01), self._arrive)
 
     def _arrive(self) -> None:
-        network, direction = self._world.network, (self.name, self.other.name)
+        network = self._world.network
+        direction = (self.name, self.other.name)
         event, size = self._in_flight[0]
         if network.blocked[direction] or size > network.mtu.get(direction, inf):
             if not self.other.dead and not self.dead:
@@ -121,7 +133,8 @@ class SimulatedEnd:
             self.other.run(event)
 
     def _hear(self, arriving: int = 0) -> None:
-        self.received_at, self.arriving = self._clock(), arriving
+        self.received_at = self._clock()
+        self.arriving = arriving
 
     def _receive(self, body: bytearray) -> None:
         was_full = self.other.full
@@ -164,7 +177,8 @@ class Listeners:
         self.serving[machine.address] = ConnectedProcesses(machine.node, ClusterAdmin(machine.node, None))
 
     def _ended(self, machine: Machine) -> None:
-        ends, self.ends[machine.address] = self.ends[machine.address], []
+        ends = self.ends[machine.address]
+        self.ends[machine.address] = []
 
         def close() -> None:
             for end in ends if machine.powered else ():  # rule 3
@@ -190,7 +204,8 @@ class Listeners:
             ours.post(lambda: theirs.dead or self.serving[address].add(theirs))
 
         ours.other = theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
-        theirs.other, theirs.token_id = ours, ours.token_id
+        theirs.other = ours
+        theirs.token_id = ours.token_id
         self.ends[address].append(theirs)
         if node is not None:
             self.histories[ours.name, address] = node.history
@@ -213,7 +228,9 @@ class ConnectedProcess:
     ) -> None:  # fmt: skip
         """`copy` has the prefixes to copy, or None for all keys."""
         self.name = self.address = name
-        self.listeners, self._world, self._rate = listeners, listeners.world, rate
+        self.listeners = listeners
+        self._world = listeners.world
+        self._rate = rate
         self.node: RemoteCopy | None = None
         self.on_start: list[Callable[[], None]] = []
         self.on_end: list[Callable[[], None]] = []
@@ -278,7 +295,9 @@ class ConnectedProcess:
     def move_to(self, listeners: Listeners) -> None:
         """Carry on in another world, whose machines have the same addresses. Its time must not be earlier."""
         assert listeners.world.loop.now >= self._world.loop.now
-        self.listeners, self._world, self._timer = listeners, listeners.world, None
+        self.listeners = listeners
+        self._world = listeners.world
+        self._timer = None
         self.run(partial(self.link.move_on, "it was away"))
 
     def resume(self) -> None:

@@ -17,8 +17,11 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
 from tests.simulator.scenarios import a_leader, put, until
 
-RATE, LARGE = 20_000.0, 400_000
-"""A bandwidth in bytes per second, and a value that takes twice the ttl of a lock to send."""
+RATE = 20_000.0
+"""A bandwidth in bytes per second."""
+
+LARGE = 400_000
+"""The size of a value that takes twice the ttl of a lock to send."""
 
 
 def started(cluster: Cluster):

@@ -75,7 +75,9 @@ class Watch:
     """A watch of a connected process (rule 4)."""
 
     def __init__(self, user: User, interest: Interest, after: int) -> None:
-        self._user, self._interest, self.revision = user, interest, after
+        self._user = user
+        self._interest = interest
+        self.revision = after
         self._process = process = user.process
         self._cluster = cluster_of(process)
         self._name = f"a watch of {process.name} on {interest.key or interest.prefix!r}"
@@ -88,7 +90,9 @@ class Watch:
 
     def read_all(self) -> None:
         """Read all changes that have arrived."""
-        checks, copy, was_woken = self._cluster.checker.watches, self._process.copy, self._is_woken
+        checks = self._cluster.checker.watches
+        copy = self._process.copy
+        was_woken = self._is_woken
         try:
             while (found := self._cursor.read()) is not None:
                 checks.told(self._name, self._interest, self.revision, found.revision, found.changes)
@@ -105,7 +109,8 @@ class Watch:
             self.revision = copy.revision
             self._cursor.restart(self.revision)
         checks.passed(self._name, self._interest, self.revision, self._cursor.revision)
-        self.revision, self._is_woken = self._cursor.revision, False
+        self.revision = self._cursor.revision
+        self._is_woken = False
         if self.revision > copy.revision:
             raise Violation("order", f"{self._name} is at {self.revision}, and the copy at {copy.revision}")
 
@@ -117,8 +122,11 @@ class User:
     """Uses a process as soon as its copy is readable, and checks it (rules 2 to 6)."""
 
     def __init__(self, process: ConnectedProcess, workload: Workload, history: History) -> None:
-        self.process, self._copy, self._keys = process, process.copy, workload.keys
-        self._cluster, self._rng = cluster_of(process), random.Random(f"{process.cluster.seed} {process.name} user")
+        self.process = process
+        self._copy = process.copy
+        self._keys = workload.keys
+        self._cluster = cluster_of(process)
+        self._rng = random.Random(f"{process.cluster.seed} {process.name} user")
         self._seen = 0  # the highest revision that the process has seen
         self.dropped = 0
         """The newest revision whose changes were missing from a history that its watches have depended on."""
@@ -154,7 +162,8 @@ class User:
 
     def _watch(self) -> None:
         """Open a watch, perhaps from an earlier revision, and perhaps close another one."""
-        rng, key = self._rng, self._rng.choice(self._keys)
+        rng = self._rng
+        key = self._rng.choice(self._keys)
         of_key = Interest(frozenset([canonical_key_of(key)]), encoded=encode_key(key))
         interest = rng.choice((of_key, of_key, Interest(prefix="b"), Interest(prefix="ttl"), Interest()))
         while len(self._watches) > rng.randrange(4):
@@ -168,7 +177,8 @@ class User:
         """Pin another key (rule 5)."""
         if self._copy.prefixes is not None:
             self._unpin()
-            key, self._pinned = self._rng.choice(self._keys), set()
+            key = self._rng.choice(self._keys)
+            self._pinned = set()
             self._unpin = self._copy.pin(encode_key(key))
             self._copy.reads.submit(QueryRead(partial(self._pinned.add, canonical_key_of(key)), NOTHING_BUT_ORDER))
 
@@ -185,16 +195,19 @@ class User:
         """Make a plain read through the node, unless the last one is still under way (rule 3)."""
         if self._copy.prefixes is None or self._is_asking:
             return
-        prefix, seen = self._rng.choice((None, None, "b", "ttl")), self._seen
+        prefix = self._rng.choice((None, None, "b", "ttl"))
+        seen = self._seen
         if prefix is None:
             keys = self._rng.choice((self._keys, [self._rng.choice(self._keys)]))  # one key takes the short path
             query = Find([*map(encode_key, dict.fromkeys(keys))])
             interest = Interest(frozenset(map(canonical_key_of, keys)))
         else:
-            query, interest = Pairs(pack_text(prefix)), Interest(prefix=prefix)
+            query = Pairs(pack_text(prefix))
+            interest = Interest(prefix=prefix)
 
         def answered() -> None:
-            answer, revision = read.take(), self._copy.revision
+            answer = read.take()
+            revision = self._copy.revision
             if not seen <= answer.revision <= revision:
                 raise Violation(
                     "order", f"{self.process.name} has seen {seen}, and gets {answer.revision}, at {revision}"
@@ -203,7 +216,8 @@ class User:
             self._cluster.counters["queries"] += 1
             self._is_asking = False
 
-        self._is_asking, read = True, QueryRead(answered, query)
+        self._is_asking = True
+        read = QueryRead(answered, query)
         self._copy.reads.submit(read)
 
     def _compare(
@@ -230,13 +244,15 @@ class User:
 
     def _look_at_histories(self) -> None:
         """Update `dropped`. A full copy has a history of its own. A partial one depends on that of its node."""
-        process, before = self.process, self._history
+        process = self.process
+        before = self._history
         if self._copy.prefixes is not None:
             self._history = process.listeners.histories.get((process.name, process.link.address), before)
         self.dropped = max(self.dropped, before.oldest, self._history.oldest)
 
     def _check_keys(self) -> None:
-        copy, items = self._copy, self._copy.machine.items
+        copy = self._copy
+        items = self._copy.machine.items
         self._compare("the copy", {key: items[key] for key in items if copy.copies(key)}, copy.revision, copy.copies)
         for key in self._pinned:
             pinned = {key: items[key]} if key in items else {}
@@ -244,7 +260,9 @@ class User:
 
     def _compare_with_node(self) -> None:
         """Check rule 6."""
-        copy, name, machine = self._copy, self.process.name, self._cluster.machines.get(self.process.link.address)
+        copy = self._copy
+        name = self.process.name
+        machine = self._cluster.machines.get(self.process.link.address)
         if copy.prefixes is None or machine is None or machine.node is None:
             return
         state = machine.node.machine
@@ -270,7 +288,9 @@ class User:
 
     def settle(self) -> None:
         """Check that the process catches up with its cluster, and that all its calls end. There must be no faults."""
-        cluster, copy, name = self._cluster, self._copy, self.process.name
+        cluster = self._cluster
+        copy = self._copy
+        name = self.process.name
         until(cluster, lambda: copy.is_readable, f"{name} has its copy", HEALING)
         last = len(cluster.checker.watches.truth) - 1
         for what, condition in {
@@ -303,8 +323,10 @@ class ConnectedPrograms:
     """Stands for all machines, also for those that join later."""
 
     def __init__(self, cluster: Cluster, workload: Workload, history: History) -> None:
-        self._cluster, self._rng = cluster, random.Random(f"seed {cluster.seed} connected")
-        self._listeners, self._stopped = Listeners(cluster), False
+        self._cluster = cluster
+        self._rng = random.Random(f"seed {cluster.seed} connected")
+        self._listeners = Listeners(cluster)
+        self._stopped = False
         self._listeners.names[self.NAME] = list(cluster.machines)
         cluster.on_machine.append(self._add)
         self._users: list[User] = []
@@ -356,17 +378,20 @@ class ConnectedPrograms:
         In every fourth seed, it may also limit the size of messages, or the bandwidth, in one direction."""
         if self._stopped:
             return
-        cluster, rng = self._cluster, self._rng
+        cluster = self._cluster
+        rng = self._rng
         cluster.loop.after(rng.expovariate(1 / 1.5), self._inject)
         faults = ["pause", "reset", "reset", "cut", "cut"] + ["limit"] * (2 if cluster.seed % 4 == 3 else 0)
-        process, fault = rng.choice(self._users).process, rng.choice(faults)
+        process = rng.choice(self._users).process
+        fault = rng.choice(faults)
         cluster.trace.note(process.name, fault, process.link.address)
         if fault == "reset":
             if process.link.connection is not None:
                 process.run(partial(process.link.connection.close, "it was reset"))
             return
         if fault == "pause":
-            process.paused, end = True, process.resume
+            process.paused = True
+            end = process.resume
         elif fault == "limit":
             limits = rng.choice((cluster.network.mtu, cluster.network.bandwidth))
             direction = rng.choice(both_ways(process.name, [process.link.address]))

@@ -108,8 +108,11 @@ def a_restart_after_a_power_cut_is_no_clone(cluster: Cluster) -> None:
 # -- slow lines -------------------------------------------------------------------------------------------------------
 
 
-RATE, LARGE = 100_000.0, 300_000
-"""A bandwidth in bytes per second, and a value that takes six election timeouts to send."""
+RATE = 100_000.0
+"""A bandwidth in bytes per second."""
+
+LARGE = 300_000
+"""The size of a value that takes six election timeouts to send."""
 
 
 def _no_election_for_a_large_value(cluster: Cluster, first: Machine, writer: Machine) -> None:

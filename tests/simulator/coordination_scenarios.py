@@ -90,7 +90,8 @@ def an_answer_that_takes_long(cluster: Cluster) -> None:
     waiting = _ask(other, "lock", 3.0)
     until(cluster, lambda: waiting.state is RequestState.WAITING, "the other waits")
     assert holder.node is not None
-    leases, before = holder.node.leases, held.lease.counts_from
+    leases = holder.node.leases
+    before = held.lease.counts_from
     until(cluster, lambda: leases._renewing, "it is renewed")
     cluster.network.block([(first.address, holder.address), (other.address, holder.address)], give_up=False)
     cluster.loop.run_until(cluster.loop.now + 0.9 * cluster.options.election_timeout)

@@ -37,7 +37,8 @@ class Coordinator:
     """The process on one machine."""
 
     def __init__(self, machine: Machine, checks: CoordinationChecks) -> None:
-        self._machine, self._checks = machine, checks
+        self._machine = machine
+        self._checks = checks
         self._rng = random.Random(f"{machine.cluster.seed} {machine.name} coordinator")
         self._loop = machine.cluster.loop
         self._stopped = False
@@ -71,7 +72,8 @@ class Coordinator:
             self._lease = None
 
     def _act(self, incarnation: int) -> None:
-        machine, rng = self._machine, self._rng
+        machine = self._machine
+        rng = self._rng
         node = machine.node
         if self._stopped or node is None or machine.incarnation != incarnation:
             return
@@ -91,7 +93,8 @@ class Coordinator:
         key = f"ttl {self._machine.name} {self._machine.incarnation} {self._count}"
         ttl = self._rng.choice(TTLS)
         lease = self._lease
-        is_dated, now_ms = node.keeps_wall_deadlines and self._count % 2 == 0, milliseconds(self._loop.now)
+        is_dated = node.keeps_wall_deadlines and self._count % 2 == 0
+        now_ms = milliseconds(self._loop.now)
         expiring: cmd.Operation
         if lease is not None and lease.granted and self._rng.random() < 0.3:
             expiring = cmd.Expiring(cmd.Put(encode_key(key), encode("leased")), None, lease.id)
@@ -104,7 +107,8 @@ class Coordinator:
             return
         else:
             self._checks.promised(key, ttl)
-            put, ttl_ms = cmd.Put(encode_key(key), MORTAL), milliseconds(ttl)
+            put = cmd.Put(encode_key(key), MORTAL)
+            ttl_ms = milliseconds(ttl)
             if not is_dated:
                 expiring = cmd.Expiring(put, ttl_ms, None)
             elif self._count % 4:

@@ -119,7 +119,8 @@ class DamagedMachine:
         self.cluster.answers_at.pop(self.machine.location, None)
 
     def _open(self) -> None:
-        cluster, machine = self.cluster, self.machine
+        cluster = self.cluster
+        machine = self.machine
         self.repair = Repair.resume(machine.directory)
         if self.repair is None and self.is_untouched:
             self.repair = Repair.begin(machine.directory, "damaged", cluster.new_identity(), cluster.loop.now)
@@ -141,7 +142,8 @@ class DamagedMachine:
 
     def deliver(self, asked: Machine, question: RepairQuestion) -> None:
         """Let a question arrive at a machine."""
-        loop, repair = self.cluster.loop, self.repair
+        loop = self.cluster.loop
+        repair = self.repair
 
         def answer() -> None:
             verdict = asked.node.repair_coordinator.answer(question)

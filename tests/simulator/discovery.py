@@ -46,8 +46,11 @@ OPTIONS = Options(
     heartbeat=0.25, election_timeout=1.0, replace_after=4.0, forget_after=8.0, log_retain=10, scrub_bytes_per_second=0
 )
 PLACES = [("", 1)] * 5 + [("a", 1), ("b", 1), ("b", 2)]
-FAULTS, HEALING = 30.0, 60.0
-"""For how many simulated seconds there are faults, and how long the cluster may take to recover from them."""
+FAULTS = 30.0
+"""For how many simulated seconds there are faults."""
+
+HEALING = 60.0
+"""How long the cluster may take to recover from them."""
 
 
 class EngineHost(Host):
@@ -58,7 +61,8 @@ class EngineHost(Host):
     def __init__(self, site: EngineSite, address: str, *, voter: bool = True) -> None:
         super().__init__(site, address, voter=voter)
         self.machine = site.cluster.add(address, without_cluster(site.new_id(), Promises()))
-        self.machine.voter_count, self.machine.voter = site.voter_count, voter
+        self.machine.voter_count = site.voter_count
+        self.machine.voter = voter
         self.machine.zone, self.machine.leader_priority = site.rng.choice(PLACES)
         self.machine.on_start.append(self.begin_rounds)
         self.machine.on_end.append(partial(site.revive, self))
@@ -91,7 +95,8 @@ class EngineHost(Host):
 
     @override
     def run(self, function: Callable[[], Any]) -> Any:
-        node, newcomer = self.machine.node, self.newcomer
+        node = self.machine.node
+        newcomer = self.newcomer
         before = newcomer and newcomer.report().promises
         result = super().run(function)
         self.machine.lag = 0.0
@@ -111,7 +116,8 @@ class EngineHost(Host):
     @override
     def admit(self, joiner: Host, answer: Admitted) -> None:
         """As `ClusterAdmin.admit` does."""
-        node, node_id = self.machine.node, joiner.node_id
+        node = self.machine.node
+        node_id = joiner.node_id
 
         def on_verdict(verdict: str, why: str) -> None:
             self.later(0.3, finish) if verdict == "done" else answer(why)
@@ -148,8 +154,10 @@ class EngineSite(Site):
     def __init__(self, cluster: Cluster) -> None:
         rng = random.Random(f"discovery {cluster.seed}")
         super().__init__(rng, cluster.loop, cluster.trace, rng.choice((1, 3, 3, 3, 3, 3, 5)))
-        self.cluster, self.writes = cluster, dict[str, Write]()
-        self._members, self._in_force = cluster.checker.members, cluster.checker.members.in_force
+        self.cluster = cluster
+        self.writes = dict[str, Write]()
+        self._members = cluster.checker.members
+        self._in_force = cluster.checker.members.in_force
         self._members.in_force = self._check_members
         self._known: set[str] = set()  # the ids of the nodes that have become members
         self._shared: set[str] = set()  # the ids of the nodes whose address a twin has claimed
@@ -169,7 +177,8 @@ class EngineSite(Site):
     def _check_members(self, machine: Machine) -> None:
         """Replaces `MemberChecks.in_force`, which is called whenever a node has started or taken a step."""
         store = machine.node.store
-        cluster_id, node_id = store.identity.cluster_id, store.identity.node_id
+        cluster_id = store.identity.cluster_id
+        node_id = store.identity.node_id
         if not cluster_id:
             return
         if node_id not in self._known:
@@ -215,7 +224,8 @@ class EngineSite(Site):
     def _strike(self, host: EngineHost) -> None:
         if not self.faulty or self.hosts.get(host.address) is not host:
             return
-        rng, is_working = self.rng, self.cluster.checker.logs.highest_commit > 0
+        rng = self.rng
+        is_working = self.cluster.checker.logs.highest_commit > 0
         kind = rng.choice(("crash", "long crash", "crash in a write", "partition", "wipe", "wipe", "twin", "replace"))
         kind = "close" if rng.random() < 0.2 else kind
         if kind == "wipe" and self._may_lose(host):
@@ -284,7 +294,8 @@ class EngineSite(Site):
 
     def run(self) -> None:
         """Run the seed. Raises `Violation`."""
-        rng, spread = self.rng, self.rng.choice((0.0, 0.0, 2.0))
+        rng = self.rng
+        spread = self.rng.choice((0.0, 0.0, 2.0))
         for host in self.hosts.values():
             self.loop.after(rng.uniform(0.0, spread), host.start)
         for _ in range(rng.choice((3, 6, 12))):

@@ -214,7 +214,8 @@ class _Connection:
         return self._inner.in_transaction
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> sqlite3.Cursor:
-        disk, inner = self._disk, self._inner
+        disk = self._disk
+        inner = self._inner
         verb = sql[:6]
         if verb in ("SELECT", "ROLLBA") or (verb == "PRAGMA" and "=" not in sql):
             return inner.execute(sql, parameters)
@@ -240,7 +241,8 @@ class _Connection:
         return cursor
 
     def _committed(self) -> None:
-        writes, self._writes = self._writes, []
+        writes = self._writes
+        self._writes = []
         if self._disk.has_large_values:
             writes = [self._whole(write) for write in writes]
         self._disk.committed(writes)

@@ -119,7 +119,8 @@ def a_process_with_a_lease_is_restarted(cluster: Cluster) -> None:
     cluster.start()
     first = a_leader(cluster)
     restarted, other = (machine for machine in cluster.machines.values() if machine is not first)
-    dead, alive = _lease(restarted), _lease(other)
+    dead = _lease(restarted)
+    alive = _lease(other)
     a_leader(cluster)
     restarted.crash()
     restarted.start()
@@ -156,7 +157,8 @@ def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
     follower.crash()
     until(cluster, lambda: not first.node.machine.items, "they have expired")
     follower.start()
-    sizes, record = [], follower.node.store.record
+    sizes = []
+    record = follower.node.store.record
     follower.node.store.record = lambda term, changes: (sizes.append(len(changes.rows)), record(term, changes))
     until(cluster, lambda: not follower.node.machine.items, "it has caught up")
     if max(sizes) > PIECE:
@@ -167,7 +169,8 @@ def a_lease_with_many_keys_is_revoked(cluster: Cluster) -> None:
     """All of its keys are gone when the call returns."""
     cluster.start()
     first = a_leader(cluster)
-    lease, seen = _lease(first), []
+    lease = _lease(first)
+    seen = []
     _store(first, [f"key {number}" for number in range(2 * PIECE + 1)], None, lease.id)
     first.node.leases.revoke(lease, "done", lambda: seen.append(first.node.machine.count()))
     _pass(cluster, 1.0)

@@ -50,7 +50,9 @@ class Host(ABC):
     is_running: bool
 
     def __init__(self, site: Site, address: str, *, voter: bool = True) -> None:
-        self.site, self.address, self.voter = site, address, voter
+        self.site = site
+        self.address = address
+        self.voter = voter
         self.core = {address}
         self._life = 0
 
@@ -111,7 +113,8 @@ class Host(ABC):
 
         if isinstance(result, dict):
             clusters |= {each.cluster_id for each in result.values() if isinstance(each, NodeReport)} - {""}
-        step, proceed = self.run(advance), partial(self._advance, steps, clusters)
+        step = self.run(advance)
+        proceed = partial(self._advance, steps, clusters)
         if isinstance(step, Ask):
             self.ask(step, proceed)
         elif isinstance(step, Join):
@@ -147,7 +150,9 @@ class Host(ABC):
 
     def _call(self, address: str, handle: Callable[[Host, Any], None], proceed: Callable[[Any], None]) -> None:
         """Send a request. It may arrive after its timeout, or after this process has ended."""
-        site, life, pending = self.site, self._life, [proceed]
+        site = self.site
+        life = self._life
+        pending = [proceed]
 
         def finish(answer: Any) -> None:
             if pending and self.is_running and self._life == life:
@@ -173,7 +178,10 @@ class Site:
     """The machines, the network between them, and what `discover=` says."""
 
     def __init__(self, rng: random.Random, loop: Loop, trace: Trace, voter_count: int) -> None:
-        self.rng, self.loop, self.trace, self.voter_count = rng, loop, trace, voter_count
+        self.rng = rng
+        self.loop = loop
+        self.trace = trace
+        self.voter_count = voter_count
         self.hosts: dict[str, Host] = {}
         self.twins: dict[str, Host] = {}
         """The machines that claim the address of another one."""
@@ -187,8 +195,10 @@ class Site:
         self.entered: dict[str, dict[str, str]] = {}
         """For each cluster, the ids and addresses of the founders that have become members."""
         self.has_asked_to_join: set[str] = set()
-        self._late, self._listed = rng.choice((0.0, 0.03, 0.15)), rng.choice((0.0, 0.2, 0.9))
-        self._failing, self._aliased = rng.choice((0.0, 0.1, 0.4)), rng.choice((0.0, 0.0, 0.3))
+        self._late = rng.choice((0.0, 0.03, 0.15))
+        self._listed = rng.choice((0.0, 0.2, 0.9))
+        self._failing = rng.choice((0.0, 0.1, 0.4))
+        self._aliased = rng.choice((0.0, 0.0, 0.3))
         self._ids = 0
 
     def new_id(self) -> str:
@@ -282,9 +292,11 @@ class Site:
     def enters(self, host: Host, beginning: InitialState) -> None:
         """Called when a node becomes a member."""
         self.trace.note(host.address, "enters", f"{beginning.cluster_id} as {host.node_id}")
-        cluster_id, members = beginning.cluster_id, beginning.members
+        cluster_id = beginning.cluster_id
+        members = beginning.members
         if cluster_id not in self.clusters:
-            self.clusters[cluster_id], self.entered[cluster_id] = beginning, {}
+            self.clusters[cluster_id] = beginning
+            self.entered[cluster_id] = {}
             founders = set(members.node_ids.values())
             if len(founders) != self.voter_count or not all(self.hosts[each].voter for each in members.voters):
                 raise Violation("founders", f"{members}, with voter_count={self.voter_count}")
@@ -319,11 +331,14 @@ class Box(Host):
     @override
     def wipe(self) -> None:
         self.crash()
-        self.node_id, self.promises, self.cluster_id = self.site.new_id(), Promises(), ""
+        self.node_id = self.site.new_id()
+        self.promises = Promises()
+        self.cluster_id = ""
 
     @override
     def crash(self) -> None:
-        self.is_running, self.newcomer = False, None
+        self.is_running = False
+        self.newcomer = None
 
     @override
     def start(self) -> None:
@@ -339,7 +354,8 @@ class Box(Host):
 
     def _save(self, promises: Promises) -> None:
         self._may_crash()
-        before, self.promises = self.promises, promises
+        before = self.promises
+        self.promises = promises
         self.site.trace.note(self.address, "stores", promises)
         if len(promises.given) > len(before.given):
             self.site.at_risk(self)
@@ -347,7 +363,8 @@ class Box(Host):
 
     def _enter(self, beginning: InitialState) -> None:
         self._may_crash()
-        self.cluster_id, self.newcomer = beginning.cluster_id, None
+        self.cluster_id = beginning.cluster_id
+        self.newcomer = None
         self.site.enters(self, beginning)
         self.site.at_risk(self)
 
@@ -375,7 +392,8 @@ class BoxSite(Site):
     """A site of `Box` machines, on which faults strike at random and at the worst moments."""
 
     def __init__(self, seed: int) -> None:
-        rng, loop = random.Random(f"founding {seed}"), Loop()
+        rng = random.Random(f"founding {seed}")
+        loop = Loop()
         super().__init__(rng, loop, Trace(loop), rng.choice((1, 2, 3, 3, 3, 3, 5)))
         addresses = [f"n{number}:7000" for number in range(1, self.voter_count + rng.randint(1, 5))]
         for number, address in enumerate(addresses):
@@ -407,7 +425,8 @@ class BoxSite(Site):
 
     def run(self, seconds: float = 25.0) -> None:
         """Run the seed. Raises `Violation`."""
-        rng, hosts = self.rng, list(self.hosts.values())
+        rng = self.rng
+        hosts = list(self.hosts.values())
         spread = rng.choice((0.0, 0.0, 1.0, 10.0))
         for host in hosts:
             self.loop.after(rng.uniform(0.0, spread), host.start)

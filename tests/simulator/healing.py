@@ -62,7 +62,8 @@ class _Last:
             self._clients[address, kind] = client
         if kind == "read":
             return client.read("get", f"last {address}")
-        key, marker = f"last {address}", f"last-{address}-{len(self._history.operations)}-{len(self._calls)}"
+        key = f"last {address}"
+        marker = f"last-{address}-{len(self._history.operations)}-{len(self._calls)}"
         return client.write("set", key, marker, cmd.Put(encode_key(key), encode(marker)))
 
     def open(self) -> list[str]:
@@ -133,7 +134,8 @@ def _differences(cluster: Cluster) -> str | None:
 
 def _untold(cluster: Cluster) -> str | None:
     """Check rule 3."""
-    here, identity = members(cluster), cluster.checker.members.identity
+    here = members(cluster)
+    identity = cluster.checker.members.identity
     for machine in cluster.machines.values():
         if machine.node is None or machine in here:
             continue

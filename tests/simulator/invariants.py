@@ -66,7 +66,10 @@ class _View:
     __slots__ = ("applied", "commit", "leads", "matches", "revision", "term")
 
     def __init__(self, term: int, commit: int, applied: int, revision: int) -> None:
-        self.term, self.commit, self.applied, self.revision = term, commit, applied, revision
+        self.term = term
+        self.commit = commit
+        self.applied = applied
+        self.revision = revision
         self.leads = 0  # the last term in which it was seen leading
         self.matches: dict[str, int] = {}  # on a leader: the last known match index of each follower
 
@@ -127,8 +130,11 @@ class Checker(Observer):
     def _watch(self, machine: Machine) -> None:
         node = machine.node
         assert node is not None
-        engine, log = node.engine, node.engine.log
-        apply, append, installed = node.machine.apply, log.append, node.on_snapshot_installed
+        engine = node.engine
+        log = node.engine.log
+        apply = node.machine.apply
+        append = log.append
+        installed = node.on_snapshot_installed
 
         def applied(index: int, command: bytes) -> Outcome:
             self.knows_committed(machine)  # must be done before the log is compacted
@@ -162,12 +168,10 @@ class Checker(Observer):
         assert node is not None
         engine = node.engine
         view = self._views[machine.address]
-        term, commit, applied, revision = (
-            engine.state.term,
-            engine.state.commit_index,
-            engine.state.last_applied,
-            node.machine.revision,
-        )
+        term = engine.state.term
+        commit = engine.state.commit_index
+        applied = engine.state.last_applied
+        revision = node.machine.revision
         if term < view.term or commit < view.commit or applied < view.applied or revision < view.revision:
             raise Violation(
                 "monotony",
@@ -184,7 +188,9 @@ class Checker(Observer):
             self.elections.leads(machine, term)
         if engine.state.is_leader:
             self.logs.knows_its_followers(machine, view.matches)
-        view.term, view.applied, view.revision = term, applied, revision
+        view.term = term
+        view.applied = applied
+        view.revision = revision
         self.states.shown(machine)
         self.autopilot.stepped(machine)
         fresh = engine.read_index.fresh_as_of
@@ -196,7 +202,8 @@ class Checker(Observer):
         """Check the node's commit index, which may have advanced. Also called during a step, because other nodes may
         learn of the new index before the step ends, or the step may stop the node."""
         assert machine.node is not None
-        view, commit = self._views[machine.address], machine.node.engine.state.commit_index
+        view = self._views[machine.address]
+        commit = machine.node.engine.state.commit_index
         if commit > view.commit:
             self.logs.committed_on(machine, view.commit, commit)
             view.commit = commit

@@ -132,7 +132,8 @@ def _old_program(listeners: Listeners, machine: Machine, version: str = OLDEST.v
         if isinstance(message := msg.decode_to_connected(body), msg.AttachRefused):
             raise Violation("levels", f"{machine.address} sends a program away: {message.why}")
 
-    loop, rng = listeners.world.loop, random.Random(0)
+    loop = listeners.world.loop
+    rng = random.Random(0)
     end = SimulatedEnd(listeners.world, rng, "program", lambda: loop.now, lambda function: function())
     end.listen(on_message, lambda: None)
     listeners.connect(end, machine.address, rng)

@@ -91,7 +91,8 @@ def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
     )
     change(first, RemoveMember(goes.address))
     assert knows.node is not None and goes.node is not None
-    held, elected = knows.node.engine, goes.node.engine
+    held = knows.node.engine
+    elected = goes.node.engine
     until(cluster, lambda: goes.address not in held.state.members.voters, "one more has the entry")
     cluster.loop.run_until(cluster.loop.now + 0.1)
     first.crash()

@@ -37,8 +37,11 @@ from tests.simulator.scenarios import leader, put
 OPTIONS = Options(
     heartbeat=0.3, election_timeout=1.0, replace_after=4.0, forget_after=8.0, log_retain=10, scrub_bytes_per_second=0
 )
-FAULTS, HEALING = 20.0, 60.0
-"""For how many simulated seconds there are faults, and how long the cluster may take to recover from them."""
+FAULTS = 20.0
+"""For how many simulated seconds there are faults."""
+
+HEALING = 60.0
+"""How long the cluster may take to recover from them."""
 
 NEWCOMERS_MAX = 2
 
@@ -47,9 +50,12 @@ class Moves:
     """One seed."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.loop, self.network = cluster, cluster.loop, cluster.network
+        self.cluster = cluster
+        self.loop = cluster.loop
+        self.network = cluster.network
         self.rng = random.Random(f"moves {cluster.seed}")
-        self.counts, self.writes = Counter[str](), dict[str, Write]()
+        self.counts = Counter[str]()
+        self.writes = dict[str, Write]()
         self.faulty = True
         self._used: set[str] = set()  # all addresses that a machine has had
         self._joining: list[Machine] = []
@@ -93,7 +99,8 @@ class Moves:
         return write
 
     def _read(self, machine: Machine) -> None:
-        node, committed = machine.node, self.cluster.checker.logs.highest_commit
+        node = machine.node
+        committed = self.cluster.checker.logs.highest_commit
 
         def check(index: int | None) -> None:
             self.counts["reads"] += index is not None
@@ -141,7 +148,8 @@ class Moves:
         self._ask_to_join(machine)
 
     def _ask_to_join(self, machine: Machine) -> None:
-        members, node_id = autopilot.members(self.cluster), machine.disk.node_id
+        members = autopilot.members(self.cluster)
+        node_id = machine.disk.node_id
         if node_id in members.node_ids.values():
             self._joining.remove(machine)
             del self.cluster.answers_at[machine.location]
@@ -149,7 +157,8 @@ class Moves:
             machine.start()
             return
         if (asked := leader(self.cluster)) is not None:
-            node, change = asked.node, AddMember(machine.location, True, node_id, 3)
+            node = asked.node
+            change = AddMember(machine.location, True, node_id, 3)
             node.call(lambda: node.engine.reconfiguration.ask(change, lambda verdict, why: None))
         self.loop.after(0.4, partial(self._ask_to_join, machine))
 
@@ -165,7 +174,8 @@ class Moves:
         self.loop.after(self.rng.uniform(0.5, 5.0), partial(self.network.unblock, links))
 
     def _strike(self) -> None:
-        rng, machines = self.rng, self._machines
+        rng = self.rng
+        machines = self._machines
         rng.shuffle(machines)
         if (first := leader(self.cluster)) is not None and rng.random() < 0.4:
             machines.sort(key=lambda each: each is not first)
@@ -204,7 +214,8 @@ class Moves:
     # -- the run -------------------------------------------------------------------------------------------------------
 
     def _unsettled(self) -> str | None:
-        checks, machines = self.cluster.checker.members, self.cluster.machines.values()
+        checks = self.cluster.checker.members
+        machines = self.cluster.machines.values()
         if absent := [each.address for each in machines if not each.alive or not checks.is_member(each)]:
             return f"{absent} are not members of {checks.latest}"
         if len(checks.latest.voters) < 3:
@@ -225,7 +236,8 @@ class Moves:
 
     def run(self) -> None:
         """Run the seed. Raises `Violation`."""
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         start(cluster, standbys=rng.choice((0, 1, 1, 2)))
         for _ in range(rng.choice((4, 8, 12))):
             self.loop.after(rng.uniform(0.0, FAULTS), self._strike)

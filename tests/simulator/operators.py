@@ -103,7 +103,8 @@ class Operator:
         knows."""
         if machine.node is None:
             return False
-        latest, known = self._members.latest, machine.node.engine.state.members
+        latest = self._members.latest
+        known = machine.node.engine.state.members
         others = latest.all - {machine.address}
         return bool(others) and all(
             address in known.all and self._members.identity(known, address) != self._members.identity(latest, address)
@@ -269,7 +270,9 @@ class Operator:
 
     def _change(self, change: Change, seconds: float) -> Generator[float, None, Reply]:
         """Request a change, as `replidict.node.admin.change` does. Returns the last answer."""
-        loop, lost, verdict = self._cluster.loop, False, None
+        loop = self._cluster.loop
+        lost = False
+        verdict = None
         self._note("wants", change)
         deadline = loop.now + seconds
         while loop.now < deadline:
@@ -289,7 +292,9 @@ class Operator:
 
     def _ask(self, machine: Machine, change: Change, deadline: float) -> Generator[float, None, Verdict]:
         assert machine.node is not None
-        node, incarnation, reply = machine.node, machine.incarnation, list[Verdict]()
+        node = machine.node
+        incarnation = machine.incarnation
+        reply = list[Verdict]()
         node.call(lambda: node.engine.reconfiguration.ask(change, lambda verdict, why: reply.append(verdict)))
         while not reply and self._cluster.loop.now < deadline:
             if isinstance(change, RemoveMember):

@@ -44,7 +44,8 @@ def a_member_restarts_while_keys_are_evicted(cluster: Cluster, *, needs_snapshot
     """A member that has loaded its state evicts the same keys as those that kept running."""
     with limits.in_force([(state_table, "GATHER_ENTRIES", 2)]):
         cluster.start()
-        random, first = Random(1), a_leader(cluster)
+        random = Random(1)
+        first = a_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not first)
         if needs_snapshot:
             first.node.store.log_retain = 3
@@ -86,7 +87,8 @@ def all_members_restart_while_a_quota_is_draining(cluster: Cluster) -> None:
 def the_level_rises_while_keys_are_evicted(cluster: Cluster) -> None:
     """Keys with long ids, which level 6 kept, are then evicted by all members, whether or not they restart."""
     with limits.in_force([(state_table, "GATHER_ENTRIES", 2)]):
-        random, last = Random(1), next(iter(cluster.machines.values()))
+        random = Random(1)
+        last = next(iter(cluster.machines.values()))
         last.release = Release(6, "0.6.0")
         cluster.start()
         _set_quota(cluster, "c/", 6000)

@@ -27,8 +27,11 @@ from tests.simulator.damaged_machine import DamagedMachine, compact, start
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until
 
-FAULTS, HEALING = 12.0, 60.0
-"""For how many simulated seconds there are faults, and how long the cluster may take to recover from them."""
+FAULTS = 12.0
+"""For how many simulated seconds there are faults."""
+
+HEALING = 60.0
+"""How long the cluster may take to recover from them."""
 
 
 class Repairs:
@@ -72,7 +75,8 @@ class Repairs:
             machine.start()
 
     def _strike(self) -> None:
-        rng, network = self.rng, self.cluster.network
+        rng = self.rng
+        network = self.cluster.network
         machine = rng.choice(self.machines + [each.machine for each in self.damaged])
         if rng.random() < 0.3:
             cut = links(self.cluster, machine)
@@ -95,7 +99,8 @@ class Repairs:
 
     def run(self) -> None:
         """Run the seed. Raises `Violation`."""
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         if rng.random() < 0.5:
             for machine in self.machines:
                 machine.voter_count = len(self.machines)

@@ -124,7 +124,9 @@ def simulate(
     changing = drawn if changing is None else changing
     drawn_nodes = rng.choice((3, 3, 4, 5, 6, 7) if changing else (3, 3, 5))
     nodes = nodes or drawn_nodes
-    options, workload, constants = _draw_options(rng, seed), _draw_workload(rng, nodes), limits.draw(rng, nodes)
+    options = _draw_options(rng, seed)
+    workload = _draw_workload(rng, nodes)
+    constants = limits.draw(rng, nodes)
     result = Result(seed, nodes, changing, seconds, connected)
     with (
         limits.in_force(constants),
@@ -220,7 +222,8 @@ def _run(
     if not workload.spanning:
         nothing_is_left(cluster)
     watchers.settle()
-    cluster.counters["told"], cluster.counters["lost"] = watchers.told, watchers.losses
+    cluster.counters["told"] = watchers.told
+    cluster.counters["lost"] = watchers.losses
     compare(cluster)
     judge(cluster, history)
 

@@ -91,7 +91,8 @@ def no_entry_is_deleted_or_sent_again(cluster: Cluster) -> None:
         cluster.loop.run_until(cluster.loop.now + 0.01)
     for machine in machines:
         assert machine.node is not None
-        deleted, again = machine.node.engine.log.deleted_entries, machine.node.engine.replication.entries_resent
+        deleted = machine.node.engine.log.deleted_entries
+        again = machine.node.engine.replication.entries_resent
         if deleted or again:
             raise Violation("no waste", f"{machine.address} deleted {deleted} entries and sent {again} again")
 
@@ -256,7 +257,8 @@ def a_new_leader_serves_no_read_yet(cluster: Cluster) -> None:
     until(cluster, lambda: any(map(leads, others)), "another leader")
     second = next(filter(leads, others))
     assert second.node is not None
-    items, served = second.node.machine.items, list[bool]()
+    items = second.node.machine.items
+    served = list[bool]()
     second.node.reads.submit(Read(lambda: served.append("key" in items)))
     cluster.loop.run_until(cluster.loop.now + 0.3)
     if False in served:
@@ -269,7 +271,8 @@ def an_answer_meets_a_full_queue(cluster: Cluster) -> None:
     first = a_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     assert first.transport is not None and follower.node is not None
-    post, refused = first.transport.post, list[Message]()
+    post = first.transport.post
+    refused = list[Message]()
 
     def full_at_first(address: str, message: Message) -> bool:
         if isinstance(message, ReadIndexReply) and len(refused) < 2:
@@ -360,8 +363,10 @@ def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
         for number in range(40):
             put(first, number, "x" * 3000)
             cluster.loop.run_until(cluster.loop.now + 0.02)
-        raft, behind = first.node.engine, follower.node.engine
-        peer, connections = raft.peers[follower.address], behind.peers[first.address].connections
+        raft = first.node.engine
+        behind = follower.node.engine
+        peer = raft.peers[follower.address]
+        connections = behind.peers[first.address].connections
         if peer.snapshot_sending is None or peer.snapshot_offset:
             raise Violation("scenario", f"{peer.snapshot_offset} bytes of {peer.snapshot_sending} went out")
         cluster.network.unblock(way)
@@ -379,7 +384,8 @@ def a_batch_that_overtakes(cluster: Cluster) -> None:
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
-    raft, machine = first.node.engine, first.node.machine
+    raft = first.node.engine
+    machine = first.node.machine
     raft.replicated_log.append(cmd.encode(cmd.OpenSession(b"by hand")))
     session = raft.log.last_index
     for sequence in (2, 1):
@@ -523,7 +529,8 @@ def a_node_of_other_settings(cluster: Cluster) -> None:
     assert first.node is not None and odd.node is not None
     odd.differs = True
     odd.node.machine._equal = _fail_to_compare
-    key, longer = encode_key("key"), b"\xd9\x01a"  # the same text, encoded differently
+    key = encode_key("key")
+    longer = b"\xd9\x01a"  # the same text, encoded differently
     writes = [
         Write(cmd.Put(key, encode("a")), 100, lambda: None),
         Write(cmd.CompareAndSet(key, longer, encode("b")), 100, lambda: None),

@@ -19,14 +19,17 @@ from tests.simulator.connected import both_ways, connected, hold_lock, wait
 from tests.simulator.connected_scenarios import put_through, started
 from tests.simulator.scenarios import a_leader, leader, put, until
 
-MTU, SIZE, TIMEOUT = 1400, 2000, 5.0
+MTU = 1400
+SIZE = 2000
+TIMEOUT = 5.0
 
 
 class Programs:
     """A cluster with a program on each node, which holds a lock. `of_follower` has no copy if `copy` is empty."""
 
     def __init__(self, cluster: Cluster, copy: tuple[str, ...] | None = None, size: int = SIZE) -> None:
-        self.cluster, self._size = cluster, size
+        self.cluster = cluster
+        self._size = size
         listeners, self.first, self.follower = started(cluster)
         self.all = [
             connected(listeners, address, f"program {number}", copy=copy if machine is self.follower else None)
@@ -35,7 +38,8 @@ class Programs:
         self.of_follower = next(each for each in self.all if each.link.address == self.follower.address)
         self._locks = [hold_lock(cluster, each) for each in self.all]
         wait(cluster, 1.0)
-        self._term, self._connections = self.first.node.status().term, self._count_connections()
+        self._term = self.first.node.status().term
+        self._connections = self._count_connections()
 
     def _count_connections(self) -> int:
         return sum(each.link._connections for each in self.all)
@@ -151,7 +155,8 @@ def large_values_queue_up_for_a_node(cluster: Cluster) -> None:
 def a_backlog_moves_with_its_program(cluster: Cluster) -> None:
     """Writes that have queued up behind a slow node are all sent to the next one."""
     programs = Programs(cluster, copy=())
-    program, writes = programs.of_follower, []
+    program = programs.of_follower
+    writes = []
     narrow_from(cluster, programs.follower.address, 15_000)
     for number in range(200):
         cluster.loop.after(number / 20, lambda: writes.append(programs.submit(program)))
@@ -201,7 +206,8 @@ def the_leader_misses_one_member(cluster: Cluster) -> None:
 def all_links_are_overloaded(cluster: Cluster) -> None:
     """The programs offer ten times what the links carry. Only the leader's links are busy, but the others are no
     better, and are seldom tried."""
-    programs, trials = Programs(cluster), []
+    programs = Programs(cluster)
+    trials = []
 
     def note(sender, receiver, message):
         if isinstance(message, TryLinks) and receiver == programs.follower.address:

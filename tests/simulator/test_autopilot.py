@@ -106,7 +106,9 @@ def test_standbys_cause_no_extra_full_steps():
     """A learner that is about to be promoted makes each acknowledgement a full step. A standby must not."""
     with new_cluster(1, 3, OPTIONS) as cluster:
         first, _, _ = scenarios.start(cluster)
-        engine, full_steps, began = first.node.engine, [], cluster.loop.now
+        engine = first.node.engine
+        full_steps = []
+        began = cluster.loop.now
         step = engine.step
         engine.step = lambda: (full_steps.append(1), step())
         for _ in range(100):

@@ -74,9 +74,12 @@ def inject(cluster, machine, fault, clients):
 def test_a_failover_costs_nothing(seed):
     """Besides the usual checks, no call fails, locks are kept, and watches go on, with every kind of copy. A majority
     can always be reached, but only through another node."""
-    rng, nodes, short_log = random.Random(seed), (3, 5)[seed % 2], seed % 3 == 2
+    rng = random.Random(seed)
+    nodes = (3, 5)[seed % 2]
+    short_log = seed % 3 == 2
     with started(seed, nodes, log_retain=5 if short_log else 20_000) as (cluster, listeners):
-        machines, history = list(cluster.machines.values()), History()
+        machines = list(cluster.machines.values())
+        history = History()
         for machine in machines:
             machine.set_rate(rng.uniform(0.96, 1.04))
         copies = [*COPIES.values()] * 2

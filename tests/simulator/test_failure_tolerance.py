@@ -51,7 +51,8 @@ def test_the_tolerance_falls_and_rises_with_the_running_voters(five):
 def test_a_voter_that_answers_but_stays_behind_does_not_count(five, monkeypatch):
     """Only the leader can tell, because all connections are up."""
     cluster, first, (behind, *_) = five
-    follower, reached = behind.node.engine.follower, behind.node.engine.log.last_index
+    follower = behind.node.engine.follower
+    reached = behind.node.engine.log.last_index
     with monkeypatch.context() as patch:
         patch.setattr(follower, "_match", lambda message: min(Follower._match(follower, message), reached))
         put(first, 1)
@@ -84,7 +85,8 @@ def test_the_tolerance_is_never_too_high(data, voters):
     healthy = data.draw(st.sets(st.sampled_from("abcdefg")))
     cut = data.draw(st.sets(st.frozensets(st.sampled_from("abcdef"), min_size=2, max_size=2), max_size=4))
     down = {one: [other for other in voters if {one, other} in cut] for one in voters}
-    count, up = tolerated(frozenset(voters), healthy, down), voters & healthy
+    count = tolerated(frozenset(voters), healthy, down)
+    up = voters & healthy
 
     def survives(losses):
         rests = [up.difference(lost) for lost in combinations(up, losses)]

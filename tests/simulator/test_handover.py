@@ -50,7 +50,8 @@ def slow_disk(machine):
 
 def write_times(cluster, machine, seconds, pause=0.2):
     """Write on a machine for a while, and return how long each write took."""
-    times, end = [], cluster.loop.now + seconds
+    times = []
+    end = cluster.loop.now + seconds
     while (began := cluster.loop.now) < end:
         write = put(machine, next(NUMBERS))
         until(cluster, lambda write=write: write.answered, "a write")
@@ -86,7 +87,8 @@ def test_a_slow_leader_hands_over(slow_down, why, caplog):
 def test_a_short_hiccup_moves_nothing():
     """That holds even if the slow commits were the last ones, so that they remain the most recent."""
     with started() as (cluster, _):
-        first, before = a_leader(cluster), term(cluster)
+        first = a_leader(cluster)
+        before = term(cluster)
         first.slowness = 100
         for _ in range(7):
             write_times(cluster, first, 0.001, pause=0.11)
@@ -243,7 +245,8 @@ def test_an_unfit_node_is_never_chosen(spoil):
     """A slow leader stays if the only node that could take over is closing, paused, or can't reach all members."""
     with started([1, 1, 0]) as (cluster, machines):
         until(cluster, lambda: leader(cluster) in machines[:2], "no tie-breaker leads")
-        first, before = a_leader(cluster), term(cluster)
+        first = a_leader(cluster)
+        before = term(cluster)
         spoil(cluster, *others(machines, first))
         compute(first)
         assert max(write_times(cluster, first, 15)) < 0.2, "no attempt holds up writes"

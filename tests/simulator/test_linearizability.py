@@ -81,7 +81,9 @@ def execution(
 
     With `values=0`, all values are unique. The outcome of one operation in a hundred is unknown, and half of these are
     never applied."""
-    free, moments, content = [0.0] * clients, [], dict[Any, Any]()
+    free = [0.0] * clients
+    moments = []
+    content = dict[Any, Any]()
     for _ in range(count):
         client = min(range(clients), key=lambda number: free[number] + rng.random())
         call = free[client] + rng.random()
@@ -90,7 +92,8 @@ def execution(
         moments.append((point, client, call, free[client]))
     history = []
     for number, (_, client, call, ret) in enumerate(sorted(moments)):
-        kind, key = rng.choice(kinds), rng.choice(keys)
+        kind = rng.choice(kinds)
+        key = rng.choice(keys)
         value = rng.randrange(values) if values else number
         expected = content.get(key, 0) if rng.random() < 0.6 else rng.randrange(values or number + 1)
         arguments: dict[str, Any] = {"set": value, "add": value, "compare_and_set": (expected, value)}
@@ -175,7 +178,8 @@ def test_agrees_with_brute_force(seed: int, kinds: list[str], clients: int, valu
 
 def mutated(rng: random.Random, operation: Operation) -> Any:
     """Return another result for the operation, which may be impossible."""
-    number, items = rng.randrange(6), operation.result if operation.kind == "snapshot" else ()
+    number = rng.randrange(6)
+    items = operation.result if operation.kind == "snapshot" else ()
     other: dict[str, Any] = {"get": rng.choice([None, number]), "pop": rng.choice([None, number]), "len": number % 3}
     other["popitem"] = rng.choice([None, ("x", number), ("y", number)])
     other["snapshot"] = rng.choice([items[::-1], items[:1]])

@@ -15,7 +15,9 @@ from tests.simulator.scenarios import a_leader, until
 
 pytestmark = pytest.mark.simulated
 
-KEYS, PIECE, SECONDS_PER_PIECE = 100, 5, 0.05
+KEYS = 100
+PIECE = 5
+SECONDS_PER_PIECE = 0.05
 
 
 def write(cluster, machine, operation):
@@ -33,7 +35,8 @@ def elections_during_a_slow_clear(monkeypatch, shows_life):
         cluster.start()
         first = a_leader(cluster)
         write(cluster, first, cmd.Update([(encode_key(f"key/{n}"), encode(f"value {n}")) for n in range(KEYS)]))
-        term, began = first.node.engine.state.term, cluster.loop.now
+        term = first.node.engine.state.term
+        began = cluster.loop.now
         monkeypatch.setattr(long_work, "PIECE", PIECE)
         for machine in cluster.machines.values():
             machine.before_step = lambda node, m=machine: long_work.on_long_work.set(partial(after_piece, m))

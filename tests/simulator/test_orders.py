@@ -19,16 +19,24 @@ from tests.support.orders import ERROR, MAX_ATTEMPTS, Aborted, check_orders, ful
 
 pytestmark = pytest.mark.simulated
 
-ORDERING, KILLING, SECONDS = 15.0, 30.0, 60.0
-"""When the last order is placed, when the last random kill happens, and when all jobs must have ended."""
+ORDERING = 15.0
+"""When the last order is placed."""
+
+KILLING = 30.0
+"""When the last random kill happens."""
+
+SECONDS = 60.0
+"""When all jobs must have ended."""
 
 
 class Shop:
     """The program of each machine, and what the machines have done."""
 
     def __init__(self, world):
-        self.world, self.machines = world, list(world.machines.values())
-        self.acknowledged, self.started = set(), []
+        self.world = world
+        self.machines = list(world.machines.values())
+        self.acknowledged = set()
+        self.started = []
         self.bodies = Counter()
         self.rng = random.Random(world.seed)
 

@@ -19,7 +19,9 @@ from tests.simulator.run_under_faults import new_cluster
 
 pytestmark = pytest.mark.simulated
 
-CAPACITY, SIZE, TIMEOUT = 100, 2000, 5.0
+CAPACITY = 100
+SIZE = 2000
+TIMEOUT = 5.0
 NUMBERS = count()
 
 
@@ -68,7 +70,10 @@ def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
         quiet, *others = (connected(listeners, leader.address, f"client {n}", copy=()) for n in range(programs + 1))
         copies = [each.copy for each in others] or [leader.node]
         locks = [hold_lock(cluster, each) for each in (quiet, *others)]
-        term, outcomes, of_quiet, confirmed = leader.node.status().term, [], [], []
+        term = leader.node.status().term
+        outcomes = []
+        of_quiet = []
+        confirmed = []
         for _ in range(6):
             offer(cluster, quiet.copy, of_quiet)
             flood(cluster, copies, factor, 2, outcomes)
@@ -117,7 +122,8 @@ def test_a_stall_is_no_overload():
     """Writes that have queued up while the followers were paused are all sent, although little time is left."""
     with new_cluster(1, 3, Options(election_timeout=5)) as cluster:
         _, leader, _ = started(cluster)
-        followers, outcomes = [each for each in cluster.machines.values() if each is not leader], []
+        followers = [each for each in cluster.machines.values() if each is not leader]
+        outcomes = []
         flood(cluster, [leader.node], 1, 1, outcomes)
         for each in followers:
             each.pause()
@@ -134,7 +140,8 @@ def test_a_distant_cluster_gets_large_batches():
     """A long round trip is not mistaken for congestion."""
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
-        program, outcomes = connected(listeners, leader.address, copy=()), []
+        program = connected(listeners, leader.address, copy=())
+        outcomes = []
         cluster.network.slow[program.name, leader.address] = 0.4
         flood(cluster, [program.copy], 3, 5, outcomes)
         wait(cluster, TIMEOUT)
@@ -167,7 +174,8 @@ def test_a_cluster_that_becomes_slow_keeps_its_throughput(round_trip):
     """Batches grow again, even in steps that are smaller than one write."""
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
-        program, outcomes = connected(listeners, leader.address, copy=()), []
+        program = connected(listeners, leader.address, copy=())
+        outcomes = []
         flood(cluster, [program.copy], 3, 1, [])
         cluster.network.slow[program.name, leader.address] = round_trip
         for _ in range(750):

@@ -34,7 +34,9 @@ ROOT = Path(__file__).parents[2]
 def test_no_seed_breaks_a_promise() -> None:
     """All invariants hold while machines crash and pause, disks fail, networks split, clocks drift and members
     change."""
-    began, seed, results = time.monotonic(), 0, list[Result]()
+    began = time.monotonic()
+    seed = 0
+    results = list[Result]()
     while time.monotonic() - began < SECONDS:
         result = simulate(seed)
         assert result.violation is None, show(result, 100)
@@ -154,8 +156,10 @@ def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
         first = a_leader(cluster)
         replaces, follower, *_ = (machine for machine in cluster.machines.values() if machine is not first)
         assert first.node is not None and replaces.node is not None
-        old, new = first.node.engine, replaces.node.engine
-        index, term = old.log.last_index + 1, old.state.term
+        old = first.node.engine
+        new = replaces.node.engine
+        index = old.log.last_index + 1
+        term = old.state.term
         cluster.network.filter = lambda sender, receiver, message: (
             sender != first.address
             or (receiver == follower.address and isinstance(message, AppendEntries) and bool(message.entries))

@@ -51,7 +51,8 @@ def test_the_round_trip_follows_the_link(cluster):
 def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):
     """Heartbeats cross it promptly, so the round trip no longer shows it."""
     programs = Programs(cluster)
-    leader, follower = programs.first, programs.follower
+    leader = programs.first
+    follower = programs.follower
     getattr(cluster.network, fault)[follower.address, leader.address] = limit
     programs.write(8)
     assert leader.node.round_trips()[follower.address] < 0.2
@@ -73,7 +74,8 @@ def test_no_link_is_singled_out_if_all_members_are_far_apart(cluster):
 def test_a_dropped_write_names_the_slow_link(cluster, is_own):
     """It doesn't blame the cluster, which has capacity to spare."""
     programs = Programs(cluster, size=40_000)
-    program, node = programs.of_follower, programs.follower.address
+    program = programs.of_follower
+    node = programs.follower.address
     cluster.network.bandwidth[(program.name, node) if is_own else (node, programs.first.address)] = 70_000
     writes = []
     for _ in range(24):

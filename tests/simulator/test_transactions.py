@@ -25,7 +25,8 @@ def test_transactions_hold_under_faults() -> None:
     for seed in range(5):
         violation, some, others = simulate_bank(seed)
         assert violation is None, violation
-        done, conflicts = done + some, conflicts + others
+        done = done + some
+        conflicts = conflicts + others
     assert done > 100 and conflicts > 0
 
 

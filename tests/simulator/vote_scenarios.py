@@ -30,10 +30,13 @@ class Load:
     """Writes a new key ten times a second, on each of the `serving` machines in turn."""
 
     def __init__(self, cluster: Cluster, serving: list[Machine]) -> None:
-        self._cluster, self._serving = cluster, serving
+        self._cluster = cluster
+        self._serving = serving
         self._pending: dict[str, Write] = {}
         self._acknowledged: dict[str, float] = {}
-        self._numbers, self._began, self._is_running = count(), cluster.loop.now, True
+        self._numbers = count()
+        self._began = cluster.loop.now
+        self._is_running = True
         self._write()
 
     def _write(self) -> None:
@@ -48,7 +51,8 @@ class Load:
 
     def check(self) -> None:
         """Stop writing. No write may be lost, and no pause may have lasted three seconds."""
-        cluster, self._is_running = self._cluster, False
+        cluster = self._cluster
+        self._is_running = False
         self._write()
         times = [self._began, *self._acknowledged.values(), cluster.loop.now]
         pause = max(later - earlier for earlier, later in pairwise(times))
@@ -166,7 +170,8 @@ def a_voter_never_catches_up(cluster: Cluster) -> None:
 def two_members_flap(cluster: Cluster) -> None:
     """A voter and the only standby take turns at crashing. Nothing is gained by moving the vote again and again."""
     _, (voter, _), (standby,) = start(cluster)
-    down, up = voter, standby
+    down = voter
+    up = standby
     down.crash()
     for _ in range(14):
         wait(cluster, 2.5)

@@ -26,7 +26,8 @@ def watchers_are_told_all(cluster: Cluster) -> None:
             watcher.attend(machine)
             watchers.append(watcher)
     assert leader.node is not None
-    proposals, values = leader.node.proposals, iter(range(1 << 20))
+    proposals = leader.node.proposals
+    values = iter(range(1 << 20))
 
     def pair(key: str) -> tuple[bytes, bytes]:
         return encode_key(key), encode(f"value {next(values)}")

@@ -34,10 +34,13 @@ MOVES = 5.0
 
 class Watcher:
     def __init__(self, name: str, cluster: Cluster, interest: Interest, lag: float | None, rng: random.Random) -> None:
-        self.name, self.interest, self.lag = name, interest, lag
+        self.name = name
+        self.interest = interest
+        self.lag = lag
         self.revision = 0
         self.told = self.losses = 0
-        self._cluster, self._rng = cluster, rng
+        self._cluster = cluster
+        self._rng = rng
         self._checks = cluster.checker.watches
         self._state: dict[Hashable, bytes] = {}
         self._machine: Machine | None = None
@@ -51,7 +54,8 @@ class Watcher:
         self.leave()
         node = machine.node
         assert node is not None
-        self._machine, self._node = machine, node
+        self._machine = machine
+        self._node = node
         if not self._begun:
             self._begin(node)
         try:
@@ -98,7 +102,8 @@ class Watcher:
 
     def read_all(self, node: DictCopy) -> int:
         """Read all available changes, and return their number."""
-        cursor, count = self._cursor, 0
+        cursor = self._cursor
+        count = 0
         assert cursor is not None
         while True:
             try:
@@ -130,7 +135,9 @@ class Watcher:
         self._checks.told(self.name, self.interest, self.revision, revision, changes)
         self.told += 1
         for change in changes:
-            key, value, previous = canonical_key(change.key), change.value, change.previous
+            key = canonical_key(change.key)
+            value = change.value
+            previous = change.previous
             if self._state.get(key) != previous:
                 raise Violation(
                     "watch", f"{self.name} is told {previous!r} was before, and has {self._state.get(key)!r}"
@@ -162,7 +169,9 @@ class Watcher:
 
 class Watchers:
     def __init__(self, cluster: Cluster, keys: tuple[Hashable, ...], rng: random.Random) -> None:
-        self._cluster, self._keys, self._rng = cluster, keys, rng
+        self._cluster = cluster
+        self._keys = keys
+        self._rng = rng
         self.all: list[Watcher] = []
         for machine in cluster.machines.values():
             self._populate(machine)

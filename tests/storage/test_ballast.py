@@ -58,7 +58,8 @@ def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durability):
     """Keys can be read and deleted, also after restarts. Values are accepted again once there is room."""
-    disk, options = tmp_path / "disk", Options(durability=durability)
+    disk = tmp_path / "disk"
+    options = Options(durability=durability)
     with small_disk(disk, "64m"):
         with ReplicatedDict(disk / "n", options=options) as d:
             d.update({number: bytes(1000) for number in range(2000)})
@@ -90,9 +91,12 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         with suppress(DiskFull):
             while True:
                 d.set_many({f"k/{len(d) + number}": bytes(600) for number in range(1000)}, ttl=ttl)
-        keys, node = len(d), copy_of(d)
+        keys = len(d)
+        node = copy_of(d)
         node.call_and_wait(node.store.flush)
-        deleted, write, step = [0], Edits.write, node.step
+        deleted = [0]
+        write = Edits.write
+        step = node.step
 
         def counted_write(edits, db):
             deleted[-1] += len(edits)

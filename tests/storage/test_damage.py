@@ -79,7 +79,8 @@ def size_of(file: Path) -> int:
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
     """If any bit of the database or its write-ahead log is flipped, the node is refused or still has all its data."""
-    size, rng = size_of(victim[0] / name), random.Random(name)
+    size = size_of(victim[0] / name)
+    rng = random.Random(name)
     offsets = [*range(0, 128, 8), *(rng.randrange(size) for _ in range(FLIPS)), *range(size - FRAME, size, 500)]
     verdicts = []
     for offset in offsets:
@@ -93,7 +94,8 @@ def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], 
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
     """If the database or its write-ahead log is truncated, emptied or removed, the node is refused."""
-    size, rng = size_of(victim[0] / name), random.Random(name)
+    size = size_of(victim[0] / name)
+    rng = random.Random(name)
     step = 4096 if name == FILE_NAME else FRAME
     places = [0, 1, 100, *(rng.randrange(size) for _ in range(15)), *range(size - 3 * step, size, step), size - 1]
     for length in [*places, None]:
@@ -155,7 +157,8 @@ def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     with rig(tmp_path / "n") as one:
         one.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
         made = one.snapshot(tmp_path / "snapshot")
-    rng, copy = random.Random(5), tmp_path / "copy"
+    rng = random.Random(5)
+    copy = tmp_path / "copy"
 
     def content(path: Path) -> list[Any]:
         return [execute(path, f"SELECT * FROM {table}") for table in ("state", "session", "fact")]
@@ -201,7 +204,8 @@ def fill_up(filler: Path) -> None:
 def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     """A node refuses values while its disk still has some room. When other files take the rest, the node can still be
     read, opened again, and emptied (guarantee: Fail-stop)."""
-    path, filler = small_disk / "n", small_disk / "filler"
+    path = small_disk / "n"
+    filler = small_disk / "filler"
     stored: dict[str, str] = {}
     with ReplicatedDict[str, str](path) as opened:
         with pytest.raises(DiskFull, match=r"disk of this node is full.*Delete keys"):
@@ -263,7 +267,8 @@ def test_a_disk_that_fills_up_is_reported_in_time() -> None:
     forecast = disk_space.Forecast()
     warned = [hour for hour in hours if forecast.warning(hour * 3600.0, (24 * 20 - hour) << 20)]
     assert warned[0] == 24 * 13 + 1 and {later - before for before, later in pairwise(warned)} == {24}
-    steady, burst = disk_space.Forecast(), disk_space.Forecast()
+    steady = disk_space.Forecast()
+    burst = disk_space.Forecast()
     assert not any(steady.warning(hour * 3600.0, 1 << 20) for hour in hours)
     assert not any(burst.warning(hour * 3600.0, (100 - 10 * min(hour, 1)) << 20) for hour in hours)
     assert "is full" in str(disk_space.Forecast().warning(0.0, -1))

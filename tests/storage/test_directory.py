@@ -108,7 +108,8 @@ def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path, name: str, cure: 
     them. Once that is fixed, the node can be opened."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
         d["a"] = 1
-    file, aside = tmp_path / "d" / name, tmp_path / "aside"
+    file = tmp_path / "d" / name
+    aside = tmp_path / "aside"
     file.rename(aside)
     file.mkdir()
     with pytest.raises(StorageError, match=f"{name}.*{cure}"):

@@ -209,7 +209,8 @@ def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement
     with rig(tmp_path / "n") as one:
         raised(one)
         keep(one, a=b"1", b=b"2")
-        made, everything = one.snapshot(tmp_path / "snapshot"), one.everything()
+        made = one.snapshot(tmp_path / "snapshot")
+        everything = one.everything()
     path = image(tmp_path / "n", tmp_path / "copy", mark=False)
     for file in (path / FILE_NAME, made.path):
         execute(file, statement)

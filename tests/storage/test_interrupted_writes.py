@@ -63,7 +63,10 @@ class Interrupted:
         self.struck_commit = False
 
     def arm(self, at: int, error: Callable[[], BaseException], when: str) -> None:
-        self.count, self.at, self.error, self.when = 0, at, error, when
+        self.count = 0
+        self.at = at
+        self.error = error
+        self.when = when
 
     def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
         self.count += 1

@@ -283,6 +283,7 @@ def test_a_merge_that_has_no_room_lets_the_thread_sleep(tmp_path, monkeypatch):
         monkeypatch.setattr(one.store, "merge_journal", lambda most_rows: False)
         now = 0.0
         shrinker = scrubber.Shrinker(one.store, lambda: now)
-        now, shrinker._due = 5.0, 10.0
+        now = 5.0
+        shrinker._due = 10.0
         shrinker.step()
         assert one.store.journal.merge_due and shrinker.next_deadline() > now

@@ -121,7 +121,8 @@ def bytes_written() -> int:
 def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
     """For each byte of large values, a little more than two bytes are written. Writing them to the log and to the state
     table, each through the write-ahead log, would take four."""
-    size, number = 256 * 1024, 100
+    size = 256 * 1024
+    number = 100
     with rig(tmp_path, log_retain=20) as one:
         raised(one)
         for each in range(20):
@@ -169,7 +170,9 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     monkeypatch.setattr(log, "COMPACT_STEP", rng.choice((1, 7, 5_000)))
     monkeypatch.setattr(log, "MEMORY_BYTES", rng.choice((500, 1 << 20)))
     retain = rng.choice((0, 3, 30))
-    one, crashes, installed = raised(Rig(tmp_path / "n", log_retain=retain)), 0, 0
+    one = raised(Rig(tmp_path / "n", log_retain=retain))
+    crashes = 0
+    installed = 0
     request.addfinalizer(lambda: one.crash())
 
     def pair() -> tuple[bytes, bytes]:
@@ -177,7 +180,8 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
         return encode_key(rng.choice("abcdefgh")), encode(value if rng.random() < 0.9 else b"same" * 100)
 
     def operation() -> cmd.Operation:
-        (key, value), (_, other) = pair(), pair()
+        key, value = pair()
+        _, other = pair()
         return rng.choice([
             cmd.Put(key, value), cmd.Put(key, value), cmd.Add(key, value), cmd.SetDefault(key, value),
             cmd.CompareAndSet(key, other, value), cmd.Delete(key), cmd.PopItem(),
@@ -192,7 +196,8 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
         if what < 0.05:
             before = one.everything()
             rng.choice((one.crash, one.close))()
-            one, crashes = Rig(tmp_path / "n", log_retain=retain), crashes + 1
+            one = Rig(tmp_path / "n", log_retain=retain)
+            crashes = crashes + 1
             assert same(one.everything(), before), step
         elif what < 0.1:
             entries = one.append(operation(), operation())
@@ -240,7 +245,8 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
             one.store.flush()
             assert count(one.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
             made.append(snapshot.create(one.store.uri, tmp_path / f"snapshot{limit}"))
-            digest, expected = one.machine.digest(), one.content()
+            digest = one.machine.digest()
+            expected = one.content()
         assert (made[-1].format, format_of(one.file)) == (2, 3 if limit == LARGE else 2)
     first, second = made
     assert first.path.read_bytes() == second.path.read_bytes()

@@ -13,7 +13,8 @@ def test_restores_in_quick_succession(tmp_path):
         d.backup(tmp_path / "backup")
     for name in "abc":
         ReplicatedDict.restore(tmp_path / "backup", tmp_path / name)
-    revisions, tokens = [], []
+    revisions = []
+    tokens = []
     for name in "abc":
         with ReplicatedDict(tmp_path / name) as d:
             for _ in range(3):

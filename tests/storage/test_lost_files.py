@@ -159,7 +159,8 @@ def test_the_check_before_a_commit_is_one_system_call(tmp_path, monkeypatch):
     (tmp_path / "other").touch()
     time.sleep(2 * RECENT_NS / 1e9)
     files.check_quickly()
-    calls, stat = [], os.stat
+    calls = []
+    stat = os.stat
     with monkeypatch.context() as patched:
         patched.setattr(os, "stat", lambda path, **how: calls.append(path) or stat(path, **how))
         files.check_quickly()

@@ -39,7 +39,8 @@ def test_reading_is_limited(tmp_path: Path) -> None:
     file, seldom wakes an idle node, and is off if the option is 0."""
     with filled(tmp_path, 300, "x" * 2_000) as node, closing(Scrubbing(node)) as scrub:
         assert scrub.next_deadline() == scrubber.PASS_INTERVAL
-        pieces, due = [], []
+        pieces = []
+        due = []
         while scrub.passes < 3:
             due.append(scrub.next_deadline())
             before = scrub.bytes
@@ -119,7 +120,8 @@ def change_value(db: sqlite3.Connection) -> None:
 
 
 def add_row(db: sqlite3.Connection) -> None:
-    key, value = encode_key("new"), encode("new")
+    key = encode_key("new")
+    value = encode("new")
     db.execute("INSERT INTO state VALUES (99, ?, ?, 3, ?)", (key, value, schema.state_crc(99, key, value, 3)))
 
 
@@ -216,7 +218,8 @@ def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None
         shrinker = Shrinker(node.store, lambda: now)
         deletes = [cmd.Delete(encode_key(key)) for key in keys if key.startswith("old/")]
         node.perform(*([cmd.DeletePrefix("old/")] if by_prefix else deletes))
-        content, pages = node.content(), [node.store.pages()[0]]
+        content = node.content()
+        pages = [node.store.pages()[0]]
         assert pages[0] * 4096 > 400 * 100_000
         while now < 60:
             now = shrinker.next_deadline()
@@ -235,7 +238,8 @@ def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
         raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
         node.store.flush()
         node.perform(cmd.DeletePrefix("old/"))
-        shrinker, rows = Shrinker(node.store, scrub._time), [keys]
+        shrinker = Shrinker(node.store, scrub._time)
+        rows = [keys]
         while rows[-1]:
             assert not scrub.bytes and len(rows) < keys
             scrub.now = shrinker.next_deadline()
@@ -274,7 +278,8 @@ def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
 
         def share_until(end: float) -> float:
             nonlocal now
-            start, busy = now, 0.0
+            start = now
+            busy = 0.0
             while now < end:
                 node.put("load", now)
                 now = began = max(now, shrinker.next_deadline())

@@ -181,7 +181,8 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
 def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
     """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
     them, nor for a checkpoint of many. A restart still has few entries to replay."""
-    keys, rng = 20_000, random.Random(1)
+    keys = 20_000
+    rng = random.Random(1)
     with rig(tmp_path) as one:
         one.perform(cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)]))
         for number in range(2 * GATHER_ENTRIES):
@@ -305,7 +306,8 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
 def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int) -> None:
     """In a small dict the same rows change again and again, so the changes gather, and each row is written once."""
     with rig(tmp_path) as one:
-        gathered, moved = 0, 0
+        gathered = 0
+        moved = 0
         while not moved:
             before = one.store.applied.index
             one.perform(*[put(f"k{(gathered * 7 + each) % keys}", "x" * size) for each in range(5)])

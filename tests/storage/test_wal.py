@@ -67,9 +67,11 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
     """If a crash loses what was written after the last sync, or leaves the next transaction half written, in any order
     of its sectors, this is not taken for damage (rule 1). The node can be opened, and has every acknowledged write, and
     all or nothing of the next one."""
-    rng, seen = random.Random(7), set()
+    rng = random.Random(7)
+    seen = set()
     for (one, everything), (following, with_next) in pairwise(growing):
-        before, after = written((one / WAL).read_bytes()), written((following / WAL).read_bytes())
+        before = written((one / WAL).read_bytes())
+        after = written((following / WAL).read_bytes())
         assert after.startswith(before) and (one / FILE_NAME).read_bytes() == (following / FILE_NAME).read_bytes()
         ends = list(torn_ends(before, after, rng))
         for torn in ends:
@@ -100,7 +102,9 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
     for size in (100_000, 20_000):
         with rig(path) as one:
             one.put("k", size)
-            path, acknowledged, before = image(path, tmp_path / str(size)), one.everything(), one.wal()
+            path = image(path, tmp_path / str(size))
+            acknowledged = one.everything()
+            before = one.wal()
             one.put("lost", b"x" * size)
             (path / WAL).write_bytes(lose_first_frame(before, one.wal()))
     assert verdict(path, acknowledged) == "whole"
@@ -111,7 +115,8 @@ def test_damage_before_the_last_transaction_is_seen(
 ) -> None:
     """A flipped bit in the page or the checksum of a frame is detected if two transactions follow (rule 2). A flipped
     bit in the header always is (rule 3)."""
-    wal, rng = written((growing[-1][0] / WAL).read_bytes()), random.Random(9)
+    wal = written((growing[-1][0] / WAL).read_bytes())
+    rng = random.Random(9)
     ends = [number for number, at in enumerate(range(32, len(wal), FRAME)) if any(wal[at + 4 : at + 8])]  # of commits
     file = tmp_path / FILE_NAME
     for _ in range(FLIPS):
@@ -222,7 +227,8 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
         source.put_many("s", 600)
         made = snapshot.create(source.store.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", log_retain=10**6)
-    term, marks = 1, list[bytes]()
+    term = 1
+    marks = list[bytes]()
     for number in range(40):
         match rng.randrange(6):
             case 0:

@@ -31,7 +31,8 @@ async def until(condition: Callable[[], bool], what: str) -> None:
 def never_blocks_a_loop(d: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Fail the test if a thread that runs an event loop waits for this dict's node."""
     copy = copy_of(d)
-    wait, await_copy = copy.wait, copy.await_copy
+    wait = copy.wait
+    await_copy = copy.await_copy
 
     def check() -> None:
         if asyncio._get_running_loop() is not None:

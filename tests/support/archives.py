@@ -144,7 +144,8 @@ class _Files(paramiko.SFTPServerInterface):
 @contextmanager
 def sftp_server(root: Path, port: int = 0) -> Iterator[tuple[str, list[paramiko.Transport]]]:
     """Serve a folder, with a new host key. Yields the URL of its subfolder `dict`, and all connections so far."""
-    sessions, key = [], paramiko.ECDSAKey.generate()
+    sessions = []
+    key = paramiko.ECDSAKey.generate()
 
     def serve():
         while not is_stopping.is_set():
@@ -154,7 +155,8 @@ def sftp_server(root: Path, port: int = 0) -> Iterator[tuple[str, list[paramiko.
                 session.set_subsystem_handler("sftp", paramiko.SFTPServer, _Files, root)
                 session.start_server(threading.Event(), _Login())
 
-    is_stopping, thread = threading.Event(), threading.Thread(target=serve)
+    is_stopping = threading.Event()
+    thread = threading.Thread(target=serve)
     with socket.create_server(("127.0.0.1", port)) as listener:
         listener.settimeout(0.05)
         thread.start()

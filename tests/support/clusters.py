@@ -237,7 +237,8 @@ def without_a_quorum(tmp_path: Path) -> Iterator[Dict]:
 @contextmanager
 def standing_still(d: Dict, meanwhile: Callable[[], object] | None = None) -> Iterator[None]:
     """Block the thread of this dict's node. It only calls `meanwhile`, every millisecond."""
-    begun, over = Latch(), Latch()
+    begun = Latch()
+    over = Latch()
 
     def stand() -> None:
         begun.set()

@@ -17,7 +17,8 @@ class Stream:
 
     def event(self) -> tuple[str, Any] | None:
         """Return the name and the data of the next event, or None at the end of the stream."""
-        name, data = "message", ""
+        name = "message"
+        data = ""
         for line in self._lines:
             if line == "":
                 if data:

@@ -72,7 +72,8 @@ async def bulk_writes(d, n):
 
 
 async def reads(d, n):
-    key, view = name(n), _sync(d).sub(name(n))
+    key = name(n)
+    view = _sync(d).sub(name(n))
     view.submit("", {str(n): n}).result()
     await do(d.barrier())
     await do(d.wait_ready())
@@ -95,7 +96,8 @@ async def transactions(d, n):
 
 async def watches(d, n):
     key = name(n) + "key"
-    of_key, of_prefix = d.watch(key), d.watch(prefix=key, snapshot=True)
+    of_key = d.watch(key)
+    of_prefix = d.watch(prefix=key, snapshot=True)
     await do(of_prefix.next(60))
     await do(d.set(key, n))
     await do(of_key.next(60))

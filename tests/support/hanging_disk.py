@@ -19,7 +19,8 @@ def hurry_watchdog(set_attribute=setattr):
 @contextmanager
 def hanging(d):
     """During this block, the next commit of this dict's node does not return."""
-    mark, lock = copy_of(d).store._mark, threading.Lock()
+    mark = copy_of(d).store._mark
+    lock = threading.Lock()
     lock.acquire()
 
     def note(*arguments):

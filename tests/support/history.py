@@ -96,7 +96,10 @@ class Operation:
 
 def apply(state: State, op: Operation) -> tuple[State, Any]:
     """Do what a dict does. Returns the state after `op`, and its result."""
-    content, key, argument, result = dict(state), op.key, op.argument, None
+    content = dict(state)
+    key = op.key
+    argument = op.argument
+    result = None
     match op.kind:
         case "get":
             result = content.get(key)

@@ -21,7 +21,8 @@ def _ctrl_c() -> None:
 def interrupted(point: int, work: Callable[[], None], handler: Callable[[], object] = _ctrl_c) -> bool:
     """Run `work`, and call `handler` before the line of the package that follows the first `point` ones. Returns
     whether it got that far."""
-    lines, reached = 0, False
+    lines = 0
+    reached = False
 
     def look(frame: FrameType, event: str, argument: object) -> Any:
         nonlocal lines, reached

@@ -68,10 +68,13 @@ def partition_by_key(history: Iterable[Operation]) -> dict[Hashable, list[Operat
 def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = None, seconds: float = 60.0) -> Verdict:
     """Check `history` against a dict that contained `initial` at the start. Keys are checked one by one, unless an
     operation spans several."""
-    operations, start, end = list(history), tuple((initial or {}).items()), time.monotonic() + seconds
+    operations = list(history)
+    start = tuple((initial or {}).items())
+    end = time.monotonic() + seconds
     whole = any(op.kind in SPANNING for op in operations)
     parts = [operations] if whole else sorted(partition_by_key(operations).values(), key=len)
-    order, late = list[Operation](), ""
+    order = list[Operation]()
+    late = ""
     for number, part in enumerate(parts):
         held = start if whole else tuple(item for item in start if item[0] == part[0].key)
         now = time.monotonic()
@@ -87,8 +90,12 @@ def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = N
 
 def _explain(initial: State, search: _Search, seconds: float) -> str:
     """Draw the first return that no order explains, if there is enough time. Everything before it is linearizable."""
-    returns, limit = search.ops[: search.count], time.monotonic() + seconds
-    good, bad, step, order = search.furthest, search.count, 1, search.best
+    returns = search.ops[: search.count]
+    limit = time.monotonic() + seconds
+    good = search.furthest
+    bad = search.count
+    step = 1
+    order = search.best
     while bad - good > 1:  # gallop from where the search got to: linearizable prefixes are checked faster
         middle = good + step if good + step < bad else (good + bad) // 2
         known = set(map(id, returns[:middle]))
@@ -97,7 +104,8 @@ def _explain(initial: State, search: _Search, seconds: float) -> str:
         if (ok := probe.run()) is None:
             break
         good, bad, step, order = (middle, bad, step * 2, probe.best) if ok else (good, middle, 1, order)
-    state, culprit = initial, returns[good]  # if time ran out, the return where the search got stuck
+    state = initial
+    culprit = returns[good]  # if time ran out, the return where the search got stuck
     for op in order:
         state = apply(state, op)[0]
     placed = {(op.client, op.call) for op in [*order, culprit]}
@@ -111,7 +119,8 @@ def _explain(initial: State, search: _Search, seconds: float) -> str:
         f"such an order ends with the unmarked ones and leaves {dict(state)}; ? is waiting; ! {end}",
     ]
     for mark, op in rows:
-        left, right = stamps.index(op.call), stamps.index(op.end)
+        left = stamps.index(op.call)
+        right = stamps.index(op.end)
         bar = " " * left + "[" + "-" * (right - left) + (">" if op.ret is None else "]")
         lines.append(f"{mark}{op!s:<{width}}  {bar}  {op.call}..{'' if op.ret is None else op.ret}")
     return "\n".join(lines)
@@ -141,7 +150,9 @@ class _Search:
         self.ops = ops = sorted(
             (op for op in history if op.ret is not None or op.kind not in READS), key=lambda op: (op.end, op.call)
         )
-        self.limit, self.configurations, self.furthest = limit, 0, -1
+        self.limit = limit
+        self.configurations = 0
+        self.furthest = -1
         self.best: list[Operation] = []  # an order that has all operations numbered below `furthest`
         self.count = count = sum(op.ret is not None for op in ops)
         seen = {item for op in ops for item in op.saw()}
@@ -151,7 +162,8 @@ class _Search:
         self.shape = [shapes.setdefault(_shape(op, seen), len(shapes)) for op in ops]
         self.shapes = list(shapes)
         self.reads = [op.only_reads() for op in shapes]
-        self.writes, self.saw = [op.writes() for op in shapes], [op.saw() for op in shapes]
+        self.writes = [op.writes() for op in shapes]
+        self.saw = [op.saw() for op in shapes]
         # These two count only the operations that are not placed yet.
         self.writers = Counter(item for shape in self.shape for item in self.writes[shape])
         self.seers = Counter(item for shape in self.shape for item in self.saw[shape])
@@ -163,24 +175,29 @@ class _Search:
         events = [(op.call, False, number) for number, op in enumerate(ops[:count])]
         events += [(op.end, True, count + number) for number, op in enumerate(ops[:count])]
         ring = [2 * count, *(event for _, _, event in sorted(events))]
-        self.after, self.before = [0] * len(ring), [0] * len(ring)
+        self.after = [0] * len(ring)
+        self.before = [0] * len(ring)
         for left, right in zip(ring, ring[1:] + ring[:1], strict=True):
-            self.after[left], self.before[right] = right, left
+            self.after[left] = right
+            self.before[right] = left
         self.trail: list[int] = []  # the placed operations, in order
         self.placed = 0  # bit n is set if the returned operation n is in the trail
-        self.states, self.numbers = [initial], {initial: 0}
+        self.states = [initial]
+        self.numbers = {initial: 0}
         self.steps: dict[tuple[int, int], tuple[int, State] | None] = {}
 
     def run(self) -> bool | None:
         """Return whether there is an order, or None if time is up. The search is depth-first. Each entry of the stack
         says what to undo and what to try next."""
-        state, used = 0, 0  # bit n of `used` is set if the unknown operation count + n is in the trail
+        state = 0
+        used = 0  # bit n of `used` is set if the unknown operation count + n is in the trail
         tried: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)
         stack: list[tuple[int, Iterator[tuple[int, int, int]]]] = []
         while True:
             candidates, first = self._place_reads(state)
             if first > self.furthest:
-                self.furthest, self.best = first, [self.ops[number] for number in self.trail]
+                self.furthest = first
+                self.best = [self.ops[number] for number in self.trail]
             if not candidates:
                 return True
             self.configurations += 1
@@ -205,9 +222,12 @@ class _Search:
         """Place every read that fits. Returns the returned operations that may come next, and the one that returns
         first."""
         while True:
-            candidates, progress, event = [], False, self.after[-1]
+            candidates = []
+            progress = False
+            event = self.after[-1]
             while event < self.count:
-                following, shape = self.after[event], self.shape[event]
+                following = self.after[event]
+                shape = self.shape[event]
                 if self.reads[shape] and self._step(state, shape):
                     self._place(event)
                     progress = True
@@ -239,7 +259,8 @@ class _Search:
         """Return the state after an operation of this shape, and the items that it removes. Returns None if its result
         would be different."""
         if (state, shape) not in self.steps:
-            op, before = self.shapes[shape], self.states[state]
+            op = self.shapes[shape]
+            before = self.states[state]
             after, result = apply(before, op)
             fits = op.ret is None or op.kind in UNCHECKED or result == op.result
             number = self.numbers.setdefault(after, len(self.states))
@@ -253,8 +274,10 @@ class _Search:
         if number < self.count:
             self.placed ^= 1 << number
             for event in (number, number + self.count):
-                before, after = self.before[event], self.after[event]
-                self.after[before], self.before[after] = after, before
+                before = self.before[event]
+                after = self.after[event]
+                self.after[before] = after
+                self.before[after] = before
 
     def _take_back(self, mark: int) -> None:
         while len(self.trail) > mark:

@@ -16,7 +16,8 @@ from replidict.transport.handshake import OPENED, Hello, NodeIdentity, WireSessi
 from replidict.version import Release
 from tests.support.wire import output_of
 
-HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
+HIGH = "127.0.0.1:7002"  # the caller
+LOW = "127.0.0.1:7001"  # the called side
 MAX_FRAME = 1 << 20
 CERTIFICATE = make_certificate()
 

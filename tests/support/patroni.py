@@ -89,7 +89,9 @@ class Installation:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.python, self.user = folder, Path(sys.executable), {}
+        self.folder = folder
+        self.python = Path(sys.executable)
+        self.user = {}
         self.environment = {"PATH": os.defpath, "HOME": str(folder), "PYTHONPATH": os.pathsep.join(sys.path)}
         for command in ("replidict-patroni", "replidict-patronictl"):
             (folder / command).write_text(script_of(command))
@@ -103,7 +105,9 @@ class Installation:
         self.python = Path(sys.executable).resolve()
         if all(each.stat().st_mode & 0o001 for each in (self.python, *self.python.parents)):
             return
-        base, copy, library = Path(sys.base_prefix), self.folder / "python", Path(sysconfig.get_path("stdlib"))
+        base = Path(sys.base_prefix)
+        copy = self.folder / "python"
+        library = Path(sysconfig.get_path("stdlib"))
         unused = shutil.ignore_patterns("site-packages", "test", "config-*", "idlelib", "*.opt-?.pyc")
         shutil.copytree(library, copy / library.relative_to(base), ignore=unused)
         for shared in (base / "lib").glob("*.so*"):
@@ -141,9 +145,12 @@ class Machine:
     """A Patroni, its PostgreSQL, and its node."""
 
     def __init__(self, installation: Installation, name: str, section: dict) -> None:
-        self.installation, self.name, self.folder = installation, name, installation.folder / name
+        self.installation = installation
+        self.name = name
+        self.folder = installation.folder / name
         self.folder.mkdir()
-        self.file, self.log = self.folder / "patroni.yml", self.folder / "log"
+        self.file = self.folder / "patroni.yml"
+        self.log = self.folder / "log"
         section = {"data_dir": str(self.folder / "replidict"), **section}
         self.configuration = configuration(name, self.folder, section, postgresql_programs())
         self.file.write_text(yaml.safe_dump(self.configuration))
@@ -210,7 +217,8 @@ class Machine:
 def machines(count: int, secret: str) -> Iterator[list[Machine]]:
     """Start machines that each embed a member. Afterwards, kill them and print their logs."""
     with tempfile.TemporaryDirectory(prefix="patroni-") as folder:  # only its owner can enter pytest's own folder
-        installation, peers = Installation(Path(folder).resolve()), free_addresses(count)
+        installation = Installation(Path(folder).resolve())
+        peers = free_addresses(count)
         started = [
             Machine(installation, f"pg{number}", {"address": address, "peers": peers, "secret": secret})
             for number, address in enumerate(peers)

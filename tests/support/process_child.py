@@ -75,7 +75,10 @@ class CuttingConnection(sqlite3.Connection):
 
 def _watch_files() -> None:
     """Patch the functions with which this process writes files, so that they call `scissors`."""
-    connect, open_file, fsync, rename = sqlite3.connect, os.open, os.fsync, os.rename
+    connect = sqlite3.connect
+    open_file = os.open
+    fsync = os.fsync
+    rename = os.rename
     names: dict[int, str] = {}  # of open files, because only Linux has /proc/self/fd
 
     def cutting_connect(*args: Any, factory: type = sqlite3.Connection, **kwargs: Any) -> Any:

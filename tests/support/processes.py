@@ -85,7 +85,8 @@ class _Child:
             env={**os.environ, "PYTHONPATH": str(tree)},
         )
         self.pid = self._popen.pid
-        self._mutex, self._writing = threading.Lock(), threading.Lock()
+        self._mutex = threading.Lock()
+        self._writing = threading.Lock()
         self._waiting: dict[int, tuple[float, Future[Answer]]] = {}
         self._number = 0
         self._ended = False
@@ -303,7 +304,9 @@ class Process:
         return self._end(kill=self.paused)
 
     def _end(self, *, kill: bool) -> int | None:
-        child, self._child, self.paused = self._child, None, False
+        child = self._child
+        self._child = None
+        self.paused = False
         return None if child is None else child.end(kill=kill)
 
 

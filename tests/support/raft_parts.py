@@ -130,7 +130,9 @@ class Parts:
         )  # fmt: skip
         log.follow_configuration()
         for peer in state.peers.values():
-            peer.connected, peer.connections, peer.election_timeout = True, 1, TIMEOUT
+            peer.connected = True
+            peer.connections = 1
+            peer.election_timeout = TIMEOUT
         self.now = 2 * TIMEOUT  # a node does not vote in the first election timeout after its start
 
     def _restart(self) -> None:

@@ -119,13 +119,15 @@ def _model(rng, fields):
     if feature == "init":
         body["__init__"] = lambda self, **given: pydantic.BaseModel.__init__(self, **given)
     elif feature == "extra":
-        body["model_config"], values["more"] = {"extra": "allow"}, rng.choice([1, Color.RED])
+        body["model_config"] = {"extra": "allow"}
+        values["more"] = rng.choice([1, Color.RED])
     elif feature == "exclude":
         body |= {"hidden": pydantic.Field(0, exclude=True), "__annotations__": kinds | {"hidden": int}}
         values["hidden"] = rng.randint(0, 1)
     elif feature == "serializer":
         body["dump"] = pydantic.model_serializer(mode="wrap")(lambda self, dump: dump(self) | {"count": 0})
-        body["__annotations__"], values["count"] = kinds | {"count": int}, rng.randint(0, 1)
+        body["__annotations__"] = kinds | {"count": int}
+        values["count"] = rng.randint(0, 1)
     elif feature == "private":
         body["_id"] = pydantic.PrivateAttr(default_factory=uuid4)
     elif feature == "computed":
@@ -150,16 +152,18 @@ def _new_status(self):
 
 def _dataclass(rng, fields):
     kinds, values = _split(fields)
-    feature, listed, body = rng.choice(["", "eq", "code", "tags", "status", "pydantic"]), list(kinds.items()), {}
+    feature = rng.choice(["", "eq", "code", "tags", "status", "pydantic"])
+    listed = list(kinds.items())
+    body = {}
     if feature == "code":
-        listed, body = (
-            [*listed, ("code", str, dataclasses.field(default="", compare=False))],
-            {"__post_init__": _new_code},
-        )
+        listed = [*listed, ("code", str, dataclasses.field(default="", compare=False))]
+        body = {"__post_init__": _new_code}
     elif feature == "tags":
-        listed, body = [*listed, ("tags", list[str], None)], {"__post_init__": _no_tags}
+        listed = [*listed, ("tags", list[str], None)]
+        body = {"__post_init__": _no_tags}
     elif feature == "status":
-        listed, body = [*listed, ("status", str, "new")], {"__post_init__": _new_status}
+        listed = [*listed, ("status", str, "new")]
+        body = {"__post_init__": _new_status}
     kind = dataclasses.make_dataclass("Data", listed, namespace=body, eq=feature != "eq")
     kind.__module__ = __name__
     kind = pydantic.dataclasses.dataclass(kind) if feature == "pydantic" else kind
@@ -173,21 +177,26 @@ def _dataclass(rng, fields):
 
 def _attrs(rng, fields):
     kinds, values = _split(fields)
-    feature, body = rng.choice(["", "eq", "code", "converter"]), {}
+    feature = rng.choice(["", "eq", "code", "converter"])
+    body = {}
     if feature == "code":
-        kinds, body = kinds | {"code": str}, {"code": attrs.field(init=False), "__attrs_post_init__": _new_code}
+        kinds = kinds | {"code": str}
+        body = {"code": attrs.field(init=False), "__attrs_post_init__": _new_code}
     elif feature == "converter":
-        kinds, body = kinds | {"cents": int}, {"cents": attrs.field(default=1, converter=lambda units: units * 100)}
+        kinds = kinds | {"cents": int}
+        body = {"cents": attrs.field(default=1, converter=lambda units: units * 100)}
     kind = attrs.define(type("Attrs", (), body | {"__annotations__": kinds}), eq=feature != "eq")
     return kind, kind(**values)
 
 
 def _struct(rng, fields):
     kinds, values = _split(fields)
-    listed, feature = list(kinds.items()), rng.choice(["", "code", "unset"])
+    listed = list(kinds.items())
+    feature = rng.choice(["", "code", "unset"])
     options = rng.choice([{}, {"tag": True}, {"rename": "camel"}, {"array_like": True}, {"omit_defaults": True}])
     if feature == "code":
-        listed, options = [*listed, ("code", str, "")], options | {"namespace": {"__post_init__": _new_code}}
+        listed = [*listed, ("code", str, "")]
+        options = options | {"namespace": {"__post_init__": _new_code}}
     elif feature == "unset":
         listed += [("left_out", int | msgspec.UnsetType, rng.choice([msgspec.UNSET, 0])), ("last", int, 0)]
         values |= {"left_out": msgspec.UNSET, "last": 5}

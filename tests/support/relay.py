@@ -36,7 +36,9 @@ class Relay:
     `ends_tls`, it ends the caller's TLS with a certificate of its own, and begins another towards the node."""
 
     def __init__(self, target: str, edits: tuple[Edit, Edit] = (list, list), ends_tls: bool = False) -> None:
-        self._target, self._edits, self._ends_tls = split_address(target), edits, ends_tls
+        self._target = split_address(target)
+        self._edits = edits
+        self._ends_tls = ends_tls
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.recorded: list[tuple[bytearray, bytearray]] = []

@@ -20,7 +20,8 @@ def minute_of(due: datetime) -> int:
 
 def follow_file(d: Dict, path: str) -> None:
     """Put a job every minute, in a process whose wall clock advances by a minute for each byte in a file."""
-    loop.NAP, copy_of(d).wall_clock = 0.02, lambda: START.timestamp() + 60 * Path(path).stat().st_size
+    loop.NAP = 0.02
+    copy_of(d).wall_clock = lambda: START.timestamp() + 60 * Path(path).stat().st_size
     d.queue("q/").schedule("tick", minute_of, every=MINUTE)
 
 

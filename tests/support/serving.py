@@ -121,7 +121,8 @@ def three(root: Path, flags: str = "") -> Iterator[tuple[list[Serve], list[str]]
     """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
     and their URLs."""
     free = ports(6)  # in one call, so that they all differ
-    raft, http = free[:3], free[3:]
+    raft = free[:3]
+    http = free[3:]
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
     nodes = [
         Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]} {flags}".split())

@@ -65,7 +65,8 @@ def reloaded(machine: StateMachine, order: Random | None = None, replaces: State
     """Return a new machine with the state of `machine`. With `order`, sessions and named rows are shuffled first."""
     again = StateMachine(DEFAULT_CODEC)
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
-    sessions, system_rows = list(machine.sessions.items()), list(machine.system_rows.items())
+    sessions = list(machine.sessions.items())
+    system_rows = list(machine.system_rows.items())
     if order is not None:
         order.shuffle(sessions)
         order.shuffle(system_rows)

@@ -146,7 +146,8 @@ class Rig:
         while entries and entries[-1].index < self.log.last_index:
             entries += self.log.entries_from(entries[-1].index + 1, 1 << 62)
         items = [(key, item.value, item.revision, item.position) for key, item in self.machine.items.items()]
-        vote, end = (self.store.term, self.store.voted_for), (self.log.last_index, self.log.last_term)
+        vote = (self.store.term, self.store.voted_for)
+        end = (self.log.last_index, self.log.last_term)
         return items, dict(self.machine.sessions), vote, self.store.members, end, entries
 
 
@@ -281,7 +282,8 @@ def odd(one: Rig) -> list[Any]:
     memory."""
     if not one.store.format.has_large:
         return []
-    db, first = one.connection, one.log.start.index + 1 << 16
+    db = one.connection
+    first = one.log.start.index + 1 << 16
     found: list[Any] = []
     for sql in (
         "SELECT position FROM large_state WHERE id NOT IN (SELECT id FROM large_value)",
@@ -304,7 +306,8 @@ class Scrubbing(Scrubber):
     """A scrubber whose clock the test sets. Each time the clock is read, it advances by `slowness` seconds."""
 
     def __init__(self, node: Rig, rate: int = RATE, slowness: float = 0.0) -> None:
-        self.now, self._slowness = 0.0, slowness
+        self.now = 0.0
+        self._slowness = slowness
         super().__init__(node.store, node.machine, node.directory.path, rate, self._time)
 
     def _time(self) -> float:

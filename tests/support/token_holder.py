@@ -43,7 +43,8 @@ class Generator:
     """Makes random instances of message types. `numbers` are the ids of things that belong to others."""
 
     def __init__(self, seed: int, numbers: list[int]) -> None:
-        self.random, self._numbers = Random(seed), numbers
+        self.random = Random(seed)
+        self._numbers = numbers
         self._infos: dict[Any, mi.Type] = {}
 
     def make(self, kind: Any) -> Any:
@@ -52,7 +53,8 @@ class Generator:
         return self._make(self._infos[kind], "")
 
     def _make(self, info: mi.Type, name: str) -> Any:
-        choice, is_odd = self.random.choice, self.random.random() < 0.1
+        choice = self.random.choice
+        is_odd = self.random.random() < 0.1
         if name in ("checks", "ranges") and isinstance(info, mi.ListType) and self.random.random() < 0.7:
             return []  # so that most transactions commit
         match info:
@@ -151,7 +153,8 @@ class Holder:
     def open_session(self) -> None:
         nonce = Random().randbytes(16)
         self.send(msg.Forward(cmd.encode(cmd.OpenSession(nonce))))
-        self.session, self._sequence = self.effect(lambda each: isinstance(each, fx.SessionOutcome)).session, 0
+        self.session = self.effect(lambda each: isinstance(each, fx.SessionOutcome)).session
+        self._sequence = 0
 
     def write(self, *operations: Any) -> Any:
         """Send the next batch, and return its results, or None if the node disconnects."""

@@ -128,7 +128,9 @@ class Sent:
     kind: Literal["sent"] = "sent"
 
 
-texts, numbers, roles = st.text(max_size=5), st.integers(), st.sampled_from(Role)
+texts = st.text(max_size=5)
+numbers = st.integers()
+roles = st.sampled_from(Role)
 positive = st.integers(min_value=1)
 users = st.builds(User, texts, roles)
 points = st.builds(Point, numbers, numbers)

@@ -103,7 +103,8 @@ class Host:
         options: Options | None = None,
         process_id: str = "",
     ) -> None:
-        self.address, self.poller = address, poller()
+        self.address = address
+        self.poller = poller()
         self.events: list[Event] = []
         self.heard: list[tuple[str, Message]] = []
         self.members: list[MembersAre] = []  # from callers that are not members
@@ -114,14 +115,18 @@ class Host:
         self.partial: list[str] = []  # the sender, each time that a part of a message has arrived
         self.duplicate_for: list[str] = []  # nodes that say that another process runs as this one
         self.after_message: Callable[[Node, Message], None] = lambda node, message: None
-        self.identity_refusal, self.members_are = admit, farewell
+        self.identity_refusal = admit
+        self.members_are = farewell
         self.release_refusal = lambda address, release: None
         self.process_refusal = lambda address, process: None
         self.identify = self.log_refusal = lambda *arguments: None
-        self.name_of, self.address_of, self.last_index = lambda node_id, address: address, str, int
+        self.name_of = lambda node_id, address: address
+        self.address_of = str
+        self.last_index = int
         self.on_partial_message = self.partial.append
         self.on_duplicate = lambda witness, why: self.duplicate_for.append(witness)
-        self.on_non_member, self.on_identity_conflict = self.members.append, self.denied.append
+        self.on_non_member = self.members.append
+        self.on_identity_conflict = self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append
         self.wire = TcpTransport(

@@ -61,7 +61,8 @@ class Seen:
                         for event in change.events:
                             if last is not None and event.value != last + 1:
                                 self.wrong.append(f"process {os.getpid()} watched n = {event.value} after {last}")
-                            last, self.changes = event.value, self.changes + 1
+                            last = event.value
+                            self.changes = self.changes + 1
             except HistoryLost:
                 self.lost += 1
             except ReplidictError:
@@ -121,8 +122,10 @@ def respond(path: str, query: str) -> bytes:
     try:
         found["value"] = WORK[path](**dict(parse_qsl(query)))
     except (ReplidictError, RuntimeError) as error:
-        found["error"], found["text"] = type(error).__name__, str(error)
-    found["wrong"], mine.wrong = mine.wrong, []
+        found["error"] = type(error).__name__
+        found["text"] = str(error)
+    found["wrong"] = mine.wrong
+    mine.wrong = []
     return json.dumps(found).encode()
 
 

@@ -171,7 +171,8 @@ class History:
         self.seen: dict[int, list[Entry[float]]] = {}
 
     async def __call__(self, d: Any, node: int, random: random.Random) -> None:
-        stream, seen = d.stream("s/"), self.seen.setdefault(node, [])
+        stream = d.stream("s/")
+        seen = self.seen.setdefault(node, [])
         follower = asyncio.create_task(self.follow(stream, seen))
         for _ in range(6):
             await asyncio.sleep(2 * random.random())

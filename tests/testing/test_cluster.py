@@ -54,7 +54,8 @@ def leader_and_others(c: Cluster) -> tuple[int, list[int]]:
 def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
     """A user's tests, and those in docs/guides/testing.md, pass in a directory of their own, with pytest-xdist and the
     fixtures of the plugin, and leave no file, thread or descriptor behind."""
-    here, temporary = tmp_path / "project", tmp_path / "temporary"
+    here = tmp_path / "project"
+    temporary = tmp_path / "temporary"
     here.mkdir()
     temporary.mkdir()
     blocks = [block.source for block in python_blocks(PAGE) if "def test_" in block.source]

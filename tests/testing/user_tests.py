@@ -18,7 +18,8 @@ from replidict.testing import Cluster
 @pytest.fixture(autouse=True)
 def nothing_left() -> Iterator[None]:
     """Check that no thread and no file descriptor is left behind."""
-    threads, descriptors = set(threading.enumerate()), os.listdir("/dev/fd")
+    threads = set(threading.enumerate())
+    descriptors = os.listdir("/dev/fd")
     yield
     assert set(threading.enumerate()) <= threads
     assert len(os.listdir("/dev/fd")) <= len(descriptors)

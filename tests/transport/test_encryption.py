@@ -31,7 +31,8 @@ from tests.support.relay import Relay
 from tests.support.wire import SECRET
 from tests.support.wire_nets import a_net
 
-OLD, NEW = SECRET, "the secret that replaces it"
+OLD = SECRET
+NEW = "the secret that replaces it"
 
 
 def security(secret=SECRET, **more):
@@ -119,7 +120,8 @@ def test_a_recorded_connection_can_not_be_replayed(node, credentials):
     with Relay(address) as relay, Client(relay.address, security=credentials, timeout=60) as client:
         client.request(msg.SetRequest, b"\xa1k", b"\x01")
     node.barrier()
-    revision, recorded = node.revision, relay.recorded[0][0]
+    revision = node.revision
+    recorded = relay.recorded[0][0]
     hello = 4 + int.from_bytes(recorded[:4], "big")
     with socket.create_connection(split_address(address), timeout=60) as sock, suppress(ConnectionError):
         sock.sendall(recorded[:hello])
@@ -135,7 +137,8 @@ def test_a_recorded_connection_can_not_be_replayed(node, credentials):
 @pytest.mark.parametrize("to", ["caller", "called"])
 def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
     """Bytes that follow a `Hello` are not taken for the beginning of the encrypted stream."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    caller = End(HIGH, WITH_SECRET, called=LOW)
+    called = End(LOW, WITH_SECRET)
     called.receive(caller.take() + (extra if to == "called" else b""))
     caller.receive(called.take() + (extra if to == "caller" else b""))
     link(caller, called)
@@ -164,7 +167,8 @@ def test_encryption_can_not_be_required_without_credentials(tmp_path):
 
 def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
     """Each of these calls releases the GIL."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    caller = End(HIGH, WITH_SECRET, called=LOW)
+    called = End(LOW, WITH_SECRET)
     link(caller, called)
     calls = []
     for name in ("read", "write", "pending", "do_handshake"):
@@ -176,7 +180,8 @@ def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
 
 def test_half_a_record_counts_as_part_of_a_message():
     """On a slow link, this is how a follower knows that its leader is alive."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    caller = End(HIGH, WITH_SECRET, called=LOW)
+    called = End(LOW, WITH_SECRET)
     link(caller, called)
     sent = caller.say(AppendEntries(3, 1, 1, 1, [Entry(2, 3, bytes(5000))]))
     for part, incomplete in ((sent[:100], True), (sent[100:], False)):
@@ -186,7 +191,8 @@ def test_half_a_record_counts_as_part_of_a_message():
 
 def test_nothing_is_buffered_after_the_peer_has_ended_tls():
     """OpenSSL stops reading then, so further bytes would pile up."""
-    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    caller = End(HIGH, WITH_SECRET, called=LOW)
+    called = End(LOW, WITH_SECRET)
     link(caller, called)
     with suppress(ssl.SSLWantReadError):
         caller.session.tls._ssl.unwrap()
@@ -198,7 +204,8 @@ def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
     """Where there are no files in memory, the temporary one is removed, and the key in it is encrypted."""
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    load, stored = ssl.SSLContext.load_cert_chain, []
+    load = ssl.SSLContext.load_cert_chain
+    stored = []
 
     def load_and_look(*arguments, **named):
         stored.extend(file.read_text() for file in tmp_path.glob("*/*"))
@@ -240,7 +247,8 @@ def test_a_node_process_gets_all_secrets(tmp_path):
 def test_three_rolling_restarts_change_the_secret(tmp_path):
     """A program that writes all the time gets no error, and each write is applied once. Then the old secret is
     refused. A program with a token stays connected throughout."""
-    addresses, stop = free_addresses(3), threading.Event()
+    addresses = free_addresses(3)
+    stop = threading.Event()
 
     def open_node(number, secret):
         return open_member(tmp_path, addresses, number, secret=secret, timeout=60, options=QUICK)
@@ -262,7 +270,8 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
     with ExitStack() as stack:
         nodes = [open_node(number, OLD) for number in range(3)]
         stack.callback(lambda: [node.close() for node in nodes])
-        token, restarts = nodes[0].create_token("app", write="own/"), iter(range(1, 10))
+        token = nodes[0].create_token("app", write="own/")
+        restarts = iter(range(1, 10))
         for node in nodes:
             node.barrier()
         holder = stack.enter_context(ReplicatedDict.connect(addresses, token=token, timeout=60))

@@ -71,7 +71,8 @@ def test_all_addresses_of_a_name_must_refuse(monkeypatch: pytest.MonkeyPatch) ->
     unsupported: Callable[[], socket.socket] = Mock(side_effect=OSError(errno.EAFNOSUPPORT, "no such family"))
     fails: Callable[[], socket.socket] = Mock(side_effect=OSError(errno.EHOSTUNREACH, "no route"))
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        answers, refusing = dialer(listening.getsockname()[1]), dialer(free_port())
+        answers = dialer(listening.getsockname()[1])
+        refusing = dialer(free_port())
         for targets in ([refusing], [refusing, refusing], [refusing, unsupported]):
             assert probed(monkeypatch, *targets)
         for targets in ([unsupported], [answers], [refusing, answers], [answers, refusing], [fails, refusing]):

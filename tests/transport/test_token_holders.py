@@ -97,7 +97,9 @@ def test_a_token_authenticates_no_member(mode, certificates, address, node_id):
 
 def test_the_refusal_of_a_token_counts_only_for_its_cluster_and_connection(certificates):
     """Somebody who has recorded it can't use it to stop another program."""
-    called, client, other = End(LOW, certificates.security("plain")), holder(), holder()
+    called = End(LOW, certificates.security("plain"))
+    client = holder()
+    other = holder()
     list(called.session.receive(client.take()))
     called.session.token_refusal("unknown", "ours")
     refusal = called.take()
@@ -115,10 +117,13 @@ class Gate:
 
     def __init__(self, net):
         [address] = addresses(1)
-        self.net, self.host = net, net.host(address, [])
-        self.verifiers, self.served = {TOKEN.id: TOKEN.verifier}, []
+        self.net = net
+        self.host = net.host(address, [])
+        self.verifiers = {TOKEN.id: TOKEN.verifier}
+        self.served = []
         self.wire = self.host.wire
-        self.wire.verifier_of, self.wire.on_process = self.verifiers.get, self._serve
+        self.wire.verifier_of = self.verifiers.get
+        self.wire.on_process = self._serve
         self.dialed = []
 
     def _serve(self, connection):
@@ -133,7 +138,8 @@ class Gate:
 
     def connect(self, security=None):
         """Return a connection that the node serves, or raise the error of its handshake."""
-        connection, count = self.dial(security), len(self.served)
+        connection = self.dial(security)
+        count = len(self.served)
         self.net.run(lambda: connection.is_open() and len(self.served) > count)
         return connection
 
@@ -182,7 +188,8 @@ def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
 def test_a_token_leaves_places_for_others(gate, certificates):
     """Each token gets half of the places that remain, and some are kept for the secret. A place that is freed can be
     used again."""
-    gate.wire.token_gate.places, taken = 8, []
+    gate.wire.token_gate.places = 8
+    taken = []
     for expected in (4, 2, 1, 0):
         token = parse_token(new_token())
         gate.verifiers[token.id] = token.verifier
@@ -205,7 +212,8 @@ def test_a_token_can_not_announce_a_huge_message(gate):
 def test_incomplete_messages_are_limited_for_each_token(gate):
     """The process that exceeds the limit is disconnected. Those of other tokens don't count."""
     other = parse_token(new_token())
-    gate.verifiers[other.id], gate.wire.token_gate._room = other.verifier, 2500
+    gate.verifiers[other.id] = other.verifier
+    gate.wire.token_gate._room = 2500
     for number, token in enumerate((TOKEN, other, TOKEN, TOKEN)):
         connection = gate.connect(holding(token))
         connection._traffic.queue(connection._connection, frame(bytes(5000))[:1000])
@@ -239,7 +247,8 @@ def test_only_its_own_cluster_stops_a_program(tmp_path):
 
     with ExitStack() as stack:
         with node("own") as own:
-            token, stopped = own.create_token("program", write=["k"]), []
+            token = own.create_token("program", write=["k"])
+            stopped = []
             d = stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60))
             d.on_stop(stopped.append)
         with node("rebuilt"):
@@ -260,7 +269,8 @@ def test_a_restored_cluster_stops_a_program_whose_token_it_lacks(tmp_path):
         with ReplicatedDict(tmp_path / "own", address=address, options=QUICK, timeout=60) as own:
             own.create_token("older", write=["k"])
             own.backup(tmp_path / "backup")
-            token, stopped = own.create_token("program", write=["k"]), []
+            token = own.create_token("program", write=["k"])
+            stopped = []
             stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60)).on_stop(stopped.append)
         ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored", address)
         with ReplicatedDict(tmp_path / "restored", address=address, options=QUICK, timeout=60):
@@ -272,9 +282,12 @@ def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
     """It connects once the node has caught up."""
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path / "d", address=address) as node:
-        token, wire = parse_token(node.create_token("late", read=[""])), wire_of(node)
-        verifier_of, answers = wire.verifier_of, [None] * 3
-        wire.token_gate.fresh_as_of, wire.token_gate._patience = lambda: -inf, 0.0
+        token = parse_token(node.create_token("late", read=[""]))
+        wire = wire_of(node)
+        verifier_of = wire.verifier_of
+        answers = [None] * 3
+        wire.token_gate.fresh_as_of = lambda: -inf
+        wire.token_gate._patience = 0.0
         wire.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
         Client(address, security=holding(token), timeout=60).close()
         assert not answers

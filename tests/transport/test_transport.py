@@ -51,7 +51,8 @@ def test_a_certificate_that_ends_soon(
     net: Net, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From a week before its certificate expires, a node logs a warning once a day, until it has read a new one."""
-    began, start = time.time(), net.now
+    began = time.time()
+    start = net.now
     monkeypatch.setattr(time, "time", lambda: began + net.now - start)
     security = security_for("127.0.0.1:1", net.certificates.issue("short", "127.0.0.1", days=8), None, False)
     net.host(addresses(1)[0], [], security)
@@ -136,7 +137,8 @@ def test_idle_nodes_sleep(net: Net) -> None:
     """Idle nodes keep their connections, and wake up only a few times per second."""
     hosts = net.mesh(3, "secret")
     net.pass_time(1)
-    rounds, end = 0, net.now + 60
+    rounds = 0
+    end = net.now + 60
     while net.now < end:
         rounds += 1
         net.now = max(net.now, min(host.wire.due for host in hosts))
@@ -281,8 +283,10 @@ def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: p
 def test_names_may_change_their_address(net: Net, names: Names) -> None:
     """A peer's name is looked up for each attempt to connect, so a peer that has moved is found again."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
-    a, b = f"a.test:{free_port()}", f"b.test:{free_port()}"
-    one, two = net.host(a, [b]), net.host(b, [a])
+    a = f"a.test:{free_port()}"
+    b = f"b.test:{free_port()}"
+    one = net.host(a, [b])
+    two = net.host(b, [a])
     net.run(lambda: one.up and two.up)
     net.stop(one)
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]  # the first one is dead: the other is tried at once
@@ -298,8 +302,10 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
 def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
     """They use the last answer, and say so."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
-    a, b = f"a.test:{free_port()}", f"b.test:{free_port()}"
-    one, two = net.host(a, [b]), net.host(b, [a])
+    a = f"a.test:{free_port()}"
+    b = f"b.test:{free_port()}"
+    one = net.host(a, [b])
+    two = net.host(b, [a])
     net.run(lambda: one.up and two.up)
     (names.answers if hangs else names.known).clear()
     one.wire.close_peer(Node(b))
@@ -377,7 +383,8 @@ def test_the_lesser_address_calls_when_it_is_not_called(net: Net) -> None:
 
 def one_event(host: Host, rng: random.Random) -> None:
     """Let one node handle a tick, or the next event on one of its sockets."""
-    listener, connections = host.wire._listener, host.wire._connections
+    listener = host.wire._listener
+    connections = host.wire._connections
     fd = rng.choice([None, *listener._sockets, *connections])
     if fd is None:
         host.wire.tick(host.wire._clock())
@@ -434,7 +441,8 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
             net.pass_time(MISSED_CALL)
         seen = len(two.events)
         peer = one.wire._peers[two.address]
-        old, peer.live = peer.live, None  # as if it had lost the connection
+        old = peer.live
+        peer.live = None  # as if it had lost the connection
         one.wire._report_lost(two.address)
         one.wire._dialing.call(peer, net.now + 1)
         net.run(lambda peer=peer: peer.calling is None)  # type: ignore[misc]
@@ -470,7 +478,8 @@ def test_a_peer_that_never_reads(net: Net) -> None:
         peer = RawPeer(net, stranger, hosts[0], address, "tls")
         net.run(lambda: address in hosts[0].up)
         connection = live(hosts[0], address)
-        message, sent = Propose(1, bytes(1_000_000)), 0
+        message = Propose(1, bytes(1_000_000))
+        sent = 0
         for _ in range(500):
             sent += hosts[0].send(address, message)
             peer.say(PING)

@@ -224,6 +224,7 @@ def test_dropped_while_it_is_let_in(net: Net) -> None:
     def drop(address: str, node_id: str) -> None:
         one.wire.dropNode(Node(address))
 
-    one, two = net.host(peers[0], peers, admit=drop), net.host(peers[1], peers)
+    one = net.host(peers[0], peers, admit=drop)
+    two = net.host(peers[1], peers)
     net.run(lambda: two.events == [("+", one.address), ("-", one.address)])
     assert one.events == []

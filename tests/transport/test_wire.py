@@ -35,7 +35,8 @@ from replidict.transport.proofs import hkdf
 from tests.support.link import HIGH, LOW, End, chunks, link, refused
 from tests.support.wire import MODES, SECRET, Certificates
 
-PLAIN, WITH_SECRET = security_for(LOW, None, None, False), security_for(LOW, None, SECRET, False)
+PLAIN = security_for(LOW, None, None, False)
+WITH_SECRET = security_for(LOW, None, SECRET, False)
 MESSAGES: list[Message] = [
     TimeoutNow(3),
     AppendEntries(3, 1, 1, 1, [Entry(2, 3, b"x" * 300), Entry(3, 3, b"")]),
@@ -51,7 +52,8 @@ def never(*arguments: object) -> Any:
 
 def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
     """Return a caller and a called end that have accepted each other."""
-    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
+    caller = End(HIGH, security, called=LOW)
+    called = End(LOW, security)
     link(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
     return caller, called
@@ -63,7 +65,8 @@ def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End
 @given(st.lists(st.binary(min_size=1, max_size=300), max_size=20), st.integers(0, 2**32))
 def test_frames_come_out_as_they_went_in(bodies: list[bytes], seed: int) -> None:
     """However a stream of frames is chunked, the same bodies come out in order."""
-    reader, stream = FrameReader(300), b"".join(map(frame, bodies))
+    reader = FrameReader(300)
+    stream = b"".join(map(frame, bodies))
     assert [bytes(body) for chunk in chunks(stream, random.Random(seed)) for body in reader.cut(chunk)] == bodies
 
 
@@ -193,7 +196,8 @@ def test_the_called_side_must_prove_itself_too(own: bool) -> None:
 
 def test_the_handshake_must_end_in_a_ping() -> None:
     """The called side opens only when it receives that."""
-    caller, called = End(HIGH, PLAIN, called=LOW), End(LOW, PLAIN)
+    caller = End(HIGH, PLAIN, called=LOW)
+    called = End(LOW, PLAIN)
     called.receive(caller.take())
     caller.receive(called.take())
     called.receive(caller.take())
@@ -225,7 +229,8 @@ def test_certificate_with_undecodable_names(who: str, certificates: Certificates
     authority = x509.load_pem_x509_certificate(certificates.authority.cert_pem.bytes())
     signing = serialization.load_pem_private_key(certificates.authority.private_key_pem.bytes(), None)
     names = b"\x30\x04\x82\x02\xff\xfe"  # one DNS name
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.datetime.now(datetime.UTC)
     issued = (
         x509.CertificateBuilder()
         .subject_name(x509.Name([]))
@@ -254,7 +259,8 @@ def test_an_intermediate_authority(certificates: Certificates) -> None:
     """If nodes are given only the intermediate authority that signed their certificates, they accept each other, but no
     certificate of another authority under the same root."""
     root = trustme.CA()
-    signer, other = root.create_child_ca(), root.create_child_ca()
+    signer = root.create_child_ca()
+    other = root.create_child_ca()
     ca = certificates.write("signer.pem", signer.cert_pem)
     mine, foreign = (
         security_for(LOW, replace(certificates.issue(name, "127.0.0.1", by=by), ca=ca), None, False)
@@ -282,7 +288,8 @@ def test_bad_certificates(who: str, what: str, certificates: Certificates) -> No
         bad = security_for(LOW, certificates.issue("other", "127.0.0.1", by=trustme.CA()), None, False)
         reason = "self-signed certificate|unable to get local issuer"
     elif what == "expired":
-        bad, reason = certified(certificates, "expired", "127.0.0.1", expired=True), "expired"
+        bad = certified(certificates, "expired", "127.0.0.1", expired=True)
+        reason = "expired"
     elif what == "TLS 1.2":
         assert bad.client is not None
         bad.client.minimum_version = bad.client.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -310,11 +317,13 @@ def client_end(security: Security, node_id: str = "") -> End:
 @pytest.mark.parametrize("mode", MODES)
 def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) -> None:
     """In every mode, a client that does not know the cluster id can authenticate, send a request and get the answer."""
-    client, called = client_end(certificates.security(mode)), End(LOW, certificates.security(mode))
+    client = client_end(certificates.security(mode))
+    called = End(LOW, certificates.security(mode))
     link(client, called)
     assert (client.opened, called.opened, called.admitted) == (1, 1, []), (client.error, called.error)
     assert called.session.is_client and client.session.is_client
-    request, answer = client_messages.SetRequest(1, 2.5, b"key", b"x" * 10_000), client_messages.RevisionAnswer(1, 7)
+    request = client_messages.SetRequest(1, 2.5, b"key", b"x" * 10_000)
+    answer = client_messages.RevisionAnswer(1, 7)
     called.receive(client.say(request))
     client.receive(called.say(answer))
     assert (called.heard, client.heard) == ([request], [answer])
@@ -327,7 +336,8 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
     called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
     assert (called.code, called.heard) == ("protocol", [])
     for message in (*MESSAGES, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
-        client, called = client_end(PLAIN), End(LOW, PLAIN)
+        client = client_end(PLAIN)
+        called = End(LOW, PLAIN)
         link(client, called)
         called.receive(client.say(message))
         assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
@@ -337,8 +347,10 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
 
 def test_clients_need_no_name(certificates: Certificates) -> None:
     """A client's certificate may be for any name, but the node's must be for its address."""
-    good, of_a_person = certificates.security("tls"), certified(certificates, "person", "ann.example")
-    client, called = client_end(of_a_person), End(LOW, good)
+    good = certificates.security("tls")
+    of_a_person = certified(certificates, "person", "ann.example")
+    client = client_end(of_a_person)
+    called = End(LOW, good)
     link(client, called)
     assert (client.opened, called.opened) == (1, 1)
     assert "names neither 127.0.0.1" in refused(client_end(good), End(LOW, of_a_person), "name")
@@ -402,7 +414,8 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
     """If bytes are changed, lost or added, nothing but `WireError` is raised, and what an authenticated end receives is
     a prefix of what was sent."""
     rng = random.Random(seed)
-    where, direction = rng.choice((rng.randrange(200), rng.randrange(2000), rng.randrange(80_000))), rng.randrange(2)
+    where = rng.choice((rng.randrange(200), rng.randrange(2000), rng.randrange(80_000)))
+    direction = rng.randrange(2)
     passed = [0, 0]
 
     def mutate(way: int, data: bytes) -> bytes:
@@ -416,7 +429,8 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
             return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
         return data[:at] + data[at + 1 :] if kind == 1 else data[:at] + rng.randbytes(3) + data[at:]
 
-    caller, called = End(HIGH, certificates.security(mode), called=LOW), End(LOW, certificates.security(mode))
+    caller = End(HIGH, certificates.security(mode), called=LOW)
+    called = End(LOW, certificates.security(mode))
     for _ in range(6):
         called.receive(mutate(0, caller.take()))
         caller.receive(mutate(1, called.take()))

@@ -30,7 +30,11 @@ from replidict.protocol.client_messages import LimitsAnswer
 FORMATS = ("json", "toml", "env", "etcd", "consul")
 """The values of `--format`."""
 
-_INI, _PROPERTIES, _YAML, _XML, _CSV = "an INI file", "a properties file", "YAML", "XML", "CSV"
+_INI = "an INI file"
+_PROPERTIES = "a properties file"
+_YAML = "YAML"
+_XML = "XML"
+_CSV = "CSV"
 _UNSUPPORTED = "which can't be imported: convert it to JSON, TOML or a .env file"
 
 _BY_SUFFIX = {
@@ -79,7 +83,8 @@ def read_entries(
     `InvalidFile`."""
     chunks = read_chunks(file)
     beginning = next(chunks)
-    chunks, longest = chain([beginning], chunks), longest_entry(limits)
+    chunks = chain([beginning], chunks)
+    longest = longest_entry(limits)
     if file_format in (None, "json") and is_export(beginning):
         return read_export(split_lines(chunks, longest))
     text = join_chunks(chunks, max(MAX_DOCUMENT, longest))

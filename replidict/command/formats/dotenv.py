@@ -30,7 +30,8 @@ _VARIABLE = re.compile(r"\\.|\$(\{|\w++)", re.DOTALL)
 def read_dotenv(text: str) -> Iterator[FileEntry]:
     """Read the entries of a `.env` file. Raises `InvalidFile`, which quotes no values, because they may be secrets."""
     names: set[str] = set()
-    at, line = 0, 1
+    at = 0
+    line = 1
     while at < len(text):
         if not (end := _IGNORED.match(text, at)):
             if not (name := _NAME.match(text, at)):

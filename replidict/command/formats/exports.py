@@ -26,8 +26,11 @@ from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 
 MARK = "replidict_export"
-BEGIN, END = {MARK: 1}, {MARK: "end"}
-"""The first and the last line of an export."""
+BEGIN = {MARK: 1}
+"""The first line of an export."""
+
+END = {MARK: "end"}
+"""The last line of an export."""
 
 _parser = json.JSONDecoder(object_pairs_hook=lambda pairs: from_tagged(unique_members(pairs)), parse_float=exact_float)
 _write_json = json.JSONEncoder(allow_nan=False).encode
@@ -96,7 +99,8 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
         if not line:
             continue
         try:
-            before, last = last, from_line(line)
+            before = last
+            last = from_line(line)
             if type(last) is not dict:
                 raise ValueError("it is not a JSON object")
             if last == BEGIN and before != END:

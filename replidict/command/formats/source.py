@@ -90,13 +90,15 @@ def read_chunks(file: IO[bytes]) -> Iterator[str]:
 
 def split_lines(chunks: Iterable[str], limit: int) -> Iterator[tuple[int, str]]:
     """Yield each line with its number. Raises `InvalidFile` as soon as a line is known to be longer than `limit`."""
-    number, length = 1, 0
+    number = 1
+    length = 0
     pieces: list[str] = []
     for chunk in chunks:
         *ends, rest = chunk.split("\n")
         for end in ends:
             line = "".join([*pieces, end])
-            pieces, length = [], 0
+            pieces = []
+            length = 0
             yield number, line
             number += 1
         pieces.append(rest)
@@ -109,7 +111,8 @@ def split_lines(chunks: Iterable[str], limit: int) -> Iterator[tuple[int, str]]:
 
 def join_chunks(chunks: Iterable[str], limit: int) -> str:
     """Return the whole text. Raises `InvalidFile` as soon as it is known to be longer than `limit`."""
-    pieces, length = [], 0
+    pieces = []
+    length = 0
     for chunk in chunks:
         length += len(chunk)
         if length > limit:

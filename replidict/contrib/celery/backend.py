@@ -126,7 +126,8 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     def _store(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
         """Store a state unless the task has succeeded. The key is read only if somebody else has written it."""
-        key, state = self.get_key_for_task(task_id), meta["status"]
+        key = self.get_key_for_task(task_id)
+        state = meta["status"]
         value = self.encode(meta | {"task_id": bytes_to_str(task_id)})
         has_own_ttl = state == states.FAILURE and self._failure_expires is not None
         ttl = _ttl_of(self.prepare_expires(self._failure_expires) if has_own_ttl else self.expires)

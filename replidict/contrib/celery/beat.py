@@ -44,9 +44,15 @@ from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
 from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
 
-LIFETIME, RENEWAL, POLL = 0.5, 0.15, 0.05
-"""As fractions of `ttl`: how long the sender's key lasts, how often it is renewed, and how often a standby checks it.
-The rest of `ttl` is left for an election, in case the sender's machine was also the leader of the cluster."""
+LIFETIME = 0.5
+"""How long the sender's key lasts, as a fraction of `ttl`. The rest of `ttl` is left for an election, in case the
+sender's machine was also the leader of the cluster."""
+
+RENEWAL = 0.15
+"""How often the sender renews its key, as a fraction of `ttl`."""
+
+POLL = 0.05
+"""How often a standby checks the sender's key, as a fraction of `ttl`."""
 
 KEEP_REMOVED = 24 * 3600.0
 """How long the record of an entry is kept once the sender's schedule lacks it, in seconds. During a deployment, other
@@ -164,7 +170,8 @@ class Scheduler(beat.Scheduler):
             return False
         if self._sender == self._name and now < self._renew_at:
             return True
-        d, key = self._dict(), self._prefix + "sender"
+        d = self._dict()
+        key = self._prefix + "sender"
         sender, revision = d.versioned(key, linearizable=True) or (self._name, None)
         if sender == self._name:
             if not d.set_if(key, sender, revision=revision, ttl=LIFETIME * self._ttl):
@@ -180,7 +187,8 @@ class Scheduler(beat.Scheduler):
 
     def _take_over(self) -> None:
         """Let the records of removed entries expire, and keep all others."""
-        d, keys = self._dict(), {self._key(entry) for entry in self.schedule.values()}
+        d = self._dict()
+        keys = {self._key(entry) for entry in self.schedule.values()}
         for key, record in d.scan(self._prefix + "runs/", versioned=True):
             if (key in keys) != (record.ttl is None):
                 d.expire(key, None if key in keys else KEEP_REMOVED)
@@ -193,7 +201,8 @@ class Scheduler(beat.Scheduler):
         """If this beat is the sender, remove its key, so that another beat can take over at once."""
         if self._sender != self._name:
             return
-        self._sender, key = None, self._prefix + "sender"
+        self._sender = None
+        key = self._prefix + "sender"
         try:
             d = self._dict()
             found = d.versioned(key, linearizable=True, timeout=SHUTDOWN_WAIT)
@@ -210,13 +219,15 @@ class Scheduler(beat.Scheduler):
     def _due_entries(self) -> list[tuple[ScheduleEntry, int]]:
         """Return the entries that are due, each with the revision of its record. The oldest record comes first, so that
         an entry that is always due can't starve the others."""
-        due, checks = [], {}
+        due = []
+        checks = {}
         for name, entry in list(self.schedule.items()):
             checked, at = self._checks.get(name, (None, 0.0))
             if checked is not entry or at <= time.time():
                 if not self._elect():  # storing the first records of a long schedule takes a while
                     return []
-                revision, at = self._load(entry), time.time()
+                revision = self._load(entry)
+                at = time.time()
                 if revision is not None:
                     is_due, seconds = self._is_due(entry)
                     if is_due:
@@ -239,10 +250,12 @@ class Scheduler(beat.Scheduler):
     def _load(self, entry: ScheduleEntry) -> int | None:
         """Copy an entry's last run from its record, and return the record's revision. A new entry, or one whose
         schedule has changed, gets a new record. Returns None if another beat has written one at the same time."""
-        d, key = self._dict(), self._key(entry)
+        d = self._dict()
+        key = self._key(entry)
         record, revision = d.versioned(key) or (None, None)
         if record is not None:
-            now, entry.total_run_count = entry.default_now(), record["total_run_count"]
+            now = entry.default_now()
+            entry.total_run_count = record["total_run_count"]
             if record["schedule"] == self._calendar(entry):
                 last = datetime.fromisoformat(record["last_run_at"])
                 # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
@@ -329,7 +342,8 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     with _blaming_the_setting():
         arguments = {name: argument_of(name, value) for name, value in setting.items()}
         arguments = with_files(settings_of(arguments.get("path"), arguments))
-    prefix, ttl = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
+    prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
+    ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
@@ -346,9 +360,11 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
 
 def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
     """Return the default of `beat_replidict`: the dict of the broker, or else that of the result backend."""
-    url, options = app.conf.broker_write_url, app.conf.broker_transport_options
+    url = app.conf.broker_write_url
+    options = app.conf.broker_transport_options
     if not is_url(url):
-        url, options = app.conf.result_backend, app.conf.result_backend_transport_options
+        url = app.conf.result_backend
+        options = app.conf.result_backend_transport_options
     if not is_url(url):
         return None
     with _blaming_the_setting():

@@ -30,7 +30,10 @@ class BroadcastListener:
     """Receives the broadcasts of an exchange whose routing keys match a pattern, in which `#` stands for any text."""
 
     def __init__(self, site: Site, d: Dict, exchange: str, pattern: str, wake: Callable[[], object]) -> None:
-        self._site, self._d, self._exchange, self._pattern = site, d, exchange, pattern
+        self._site = site
+        self._d = d
+        self._exchange = exchange
+        self._pattern = pattern
         self._registration: Registration[str] | None = None
         self._register_at = 0.0
         self._unfinished: dict[str, tuple[str, float]] = {}  # the text so far and its deadline, by id
@@ -113,7 +116,8 @@ def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
         announce(d, key, message, wait)
         return
     name = uuid.uuid4().hex
-    start, size = 0, len(message) // 2 + 1
+    start = 0
+    size = len(message) // 2 + 1
     while start < len(message):
         try:
             announce(d, key, [name, len(message), message[start : start + size]], wait)

@@ -129,7 +129,8 @@ class ReplidictChannel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         def purge(d: Dict) -> int:
             d.barrier()
-            prefix, removed = self._prefix(queue), 0
+            prefix = self._prefix(queue)
+            removed = 0
             for state in ("delayed", "waiting"):
                 after = 0
                 while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
@@ -162,7 +163,8 @@ class ReplidictChannel(virtual.Channel):
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **kwargs: Any
     ) -> None:
-        exchange, routing_key = exchange or "amq.direct", routing_key or ""
+        exchange = exchange or "amq.direct"
+        routing_key = routing_key or ""
         self.state.binding_declare(queue, exchange, routing_key, arguments)
         warn_of_unused("the binding argument", arguments or ())
         if self._declared_for_replies == queue:
@@ -184,7 +186,8 @@ class ReplidictChannel(virtual.Channel):
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *args: Any, **kwargs: Any
     ) -> None:
-        exchange, routing_key = exchange or "amq.direct", routing_key or ""
+        exchange = exchange or "amq.direct"
+        routing_key = routing_key or ""
         self.state.binding_delete(queue, exchange, routing_key)
         if self._is_broadcast(exchange):
             self._listen(queue)
@@ -290,7 +293,8 @@ class ReplidictChannel(virtual.Channel):
     @override
     def _put(self, queue: str, message: Payload, **kwargs: Any) -> None:
         self._warn_of_arguments(queue)
-        text, priority = json.dumps(message), self._get_message_priority(message)
+        text = json.dumps(message)
+        priority = self._get_message_priority(message)
 
         def put(d: Dict) -> None:
             if not message["headers"].get("retries"):

@@ -24,7 +24,8 @@ class Chord:
     """The keys of one chord. It expires if nothing happens for `lifetime` seconds, unless that is None."""
 
     def __init__(self, site: Site, group_id: str, lifetime: float | None) -> None:
-        self._site, self._prefix = site, site.folder("chords", str(group_id))
+        self._site = site
+        self._prefix = site.folder("chords", str(group_id))
         self._count, self._size, self._shape, self._parts = (
             self._prefix + name for name in ("count", "size", "shape", "parts/")
         )
@@ -87,7 +88,8 @@ class Chord:
         """Renew the keys if that is due (rule 3), and return whether all parts are there. This follows a write of the
         same process, so a plain read is recent enough."""
         found = Lookup(d, False, None).keys([self._count, self._size])
-        count, size = found.get(self._count), found.get(self._size)
+        count = found.get(self._count)
+        size = found.get(self._size)
         if count is None:
             return False
         if size is not None and count.value() >= size.value():

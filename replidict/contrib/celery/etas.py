@@ -14,11 +14,17 @@ from typing import Any
 from replidict import ReplidictError
 from replidict.contrib.celery.site import Dict
 
-HELD_MAX, HELD_BY_ALL_MAX = 100, 5000
-"""Tasks wait in the queue once one worker, or all workers together, hold this many messages."""
+HELD_MAX = 100
+"""Tasks wait in the queue once one worker holds this many messages."""
 
-COUNT_EVERY, COUNT_WITHIN = 0.1, 1.0
-"""For how many seconds a count of all held messages is used, and how long a worker waits for it."""
+HELD_BY_ALL_MAX = 5000
+"""Tasks wait in the queue once all workers together hold this many messages."""
+
+COUNT_EVERY = 0.1
+"""For how many seconds a count of all held messages is used."""
+
+COUNT_WITHIN = 1.0
+"""How long a worker waits for that count, in seconds."""
 
 
 class EtaLimit:

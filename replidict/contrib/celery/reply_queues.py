@@ -12,8 +12,11 @@ from replidict.contrib.celery.site import Dict, Site
 LIFETIME_MIN = 3600.0
 """An unused reply queue stays at least this many seconds, because its task may still be running."""
 
-CHECKED_MAX, REMOVED_MAX = 100, 5
-"""How many queues one call checks, and how many it removes, so that no sender is held up."""
+CHECKED_MAX = 100
+"""How many queues one call checks, so that no sender is held up."""
+
+REMOVED_MAX = 5
+"""How many queues one call removes."""
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 """Celery uses the UUID versions 3 and 5. A program's own queues usually have version 4."""

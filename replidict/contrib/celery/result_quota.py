@@ -19,8 +19,11 @@ from replidict.contrib.quota import ensure_quota
 SHARE = 4
 """By default, results may take the dict's limit divided by this."""
 
-CHECK_EVERY, CHECKS_PER_QUOTA = 10.0, 20
-"""A process looks for evictions after this many seconds, or this often while it writes the size of the quota."""
+CHECK_EVERY = 10.0
+"""A process looks for evictions after this many seconds."""
+
+CHECKS_PER_QUOTA = 20
+"""How often a process looks for evictions while it writes the size of the quota."""
 
 WARN_EVERY = 3600.0
 """How often one process of the cluster warns of evictions, in seconds."""
@@ -33,7 +36,8 @@ class ResultQuota:
     """The quota of a site's results."""
 
     def __init__(self, site: Site) -> None:
-        self._site, self._prefix = site, site.folder("results")
+        self._site = site
+        self._prefix = site.folder("results")
         self._max_bytes = site.max_bytes
         self._check_at = self._bytes_until_check = 0.0
 
@@ -70,7 +74,8 @@ class ResultQuota:
                 )
 
     def _oldest_age(self, d: Dict, decode: Callable[[Any], Any]) -> float:
-        now, oldest = datetime.now(UTC), 0.0
+        now = datetime.now(UTC)
+        oldest = 0.0
         for _, value in d.scan(self._prefix, limit=SAMPLE):
             with suppress(KombuError, KeyError, TypeError, ValueError):  # it is unfinished, or from another app
                 oldest = max(oldest, (now - datetime.fromisoformat(decode(value)["date_done"])).total_seconds())

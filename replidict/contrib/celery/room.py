@@ -8,9 +8,12 @@ from replidict import DictFull
 from replidict.contrib.celery.result_quota import SHARE
 from replidict.contrib.celery.site import Dict, Site, is_in_task
 
-SENDER_SHARE, TASK_SHARE = 0.9, 0.93
-"""How much of the dict's limit may be in use, or be reserved for results, when a program or a running task sends a
-message. The rest is for chains, chords and retries. Celery would lose those, and their callers would wait for ever."""
+SENDER_SHARE = 0.9
+"""How much of the dict's limit may be in use, or be reserved for results, when a program sends a message."""
+
+TASK_SHARE = 0.93
+"""The same for a running task. The rest is for chains, chords and retries. Celery would lose those, and their callers
+would wait for ever."""
 
 NEXT_STEP_SHARE = 0.97
 """How much may be in use for a task's first message, such as the next step of its chain. That message only takes the

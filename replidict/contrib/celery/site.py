@@ -121,7 +121,8 @@ class Site:
         run the function again on a new connection. By default, only the calls of a running task are patient."""
         if patient is None:
             patient = is_in_task()
-        began, has_warned = time.monotonic(), False
+        began = time.monotonic()
+        has_warned = False
         is_retry = began < getattr(self._retrying, "until", 0)
         while True:
             d = None

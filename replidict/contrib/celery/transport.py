@@ -159,14 +159,17 @@ class ReplidictTransport(virtual.Transport):
         sockets = socket.socketpair()
         for each in sockets:
             each.setblocking(False)
-        self._hub, self._sockets = loop, sockets
+        self._hub = loop
+        self._sockets = sockets
         loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
         loop.on_tick.add(self._step)
         sockets[1].send(b"!")
 
     @override
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
-        sockets, self._sockets, self._hub = self._sockets, None, None
+        sockets = self._sockets
+        self._sockets = None
+        self._hub = None
         if sockets is not None:
             loop.on_tick.discard(self._step)
             if sockets[0].fileno() in loop.readers:  # a closed loop would open a new poller

@@ -37,7 +37,10 @@ class StateWait:
         interval: float,
         on_interval: Callable[[], object] | None,
     ) -> None:
-        self._site, self._keys, self._interval, self._on_interval = site, keys, interval, on_interval
+        self._site = site
+        self._keys = keys
+        self._interval = interval
+        self._on_interval = on_interval
         self._deadline = time.monotonic() + (inf if timeout is None else timeout)
         self._interval_at = time.monotonic() + interval
         self._revisions: dict[str, int] = {}

@@ -14,7 +14,9 @@ from replidict.machine.queues import DIGITS, ERROR_MAX, PRIORITY_MAX, UNSEEN
 RANGES_MAX = 1000
 """How many prefixes or pages a transaction may have read."""
 
-_NUMBERS, _POSITIVE, _DURATIONS = range(2**63), range(1, 2**63), range(2**62)
+_NUMBERS = range(2**63)
+_POSITIVE = range(1, 2**63)
+_DURATIONS = range(2**62)
 _RANGES = {
     "request": _POSITIVE,
     "lease": _POSITIVE,
@@ -26,7 +28,8 @@ _RANGES = {
     "priority": range(1 - PRIORITY_MAX, PRIORITY_MAX),
     "read_at": range(-1, 2**63),
 }
-_TEXTS, _LISTS = range(1001), range(2**20)
+_TEXTS = range(1001)
+_LISTS = range(2**20)
 _LENGTHS = {
     "error": range(ERROR_MAX + 1),
     "unique": _TEXTS[1:],

@@ -47,8 +47,11 @@ more, the oldest results are dropped."""
 LEASES_MAX = REQUESTS_MAX = SERIES_MAX = 10_000
 """How many leases a token may have, how many requests for locks and jobs, and how many queues and streams."""
 
-LONG_REQUESTS_MAX, SHORT_REQUEST_BYTES = 1000, 500
-"""Once a token has this many requests, the name, holder and info of a further one may have only this many bytes."""
+LONG_REQUESTS_MAX = 1000
+"""Once a token has this many requests, further ones must be short."""
+
+SHORT_REQUEST_BYTES = 500
+"""How many bytes the name, holder and info of a short request may have."""
 
 COMPARED_MAX = 4096
 """For a token, a value larger than this equals only the same bytes. Comparing huge numbers could take hours."""
@@ -116,8 +119,10 @@ class TokenGuard:
     """Checks the operations of one batch of one token."""
 
     def __init__(self, keys: KeyMap, token: TokenRecord) -> None:
-        self._keys, self._coordination = keys, keys.coordination
-        self.token, self._access = token, token.access
+        self._keys = keys
+        self._coordination = keys.coordination
+        self.token = token
+        self._access = token.access
         self._new_requests = self._sum_bytes = 0
         self._new_series: set[str] = set()
 
@@ -222,7 +227,8 @@ class TokenGuard:
     def _requests(self) -> int:
         """How many requests the token had before this batch made its first. While the whole dict has few, their number
         is used instead."""
-        locks, queues = self._coordination.locks, self._coordination.queues
+        locks = self._coordination.locks
+        queues = self._coordination.queues
         if (total := locks.holders + locks.waiters + len(queues.held) + len(queues.waiting)) < min(
             REQUESTS_MAX, LONG_REQUESTS_MAX
         ) // 10:

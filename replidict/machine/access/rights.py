@@ -128,8 +128,11 @@ def _described(touch: Touch) -> str:
     return f"{verb} the key {brief(name)}"
 
 
-SECRET_MIN, PREFIX_MAX = 16, 20
-"""For `redacted`: the shortest text that may be a session id, and the longest prefix that is shown, in characters."""
+SECRET_MIN = 16
+"""For `redacted`: the shortest text that may be a session id, in characters."""
+
+PREFIX_MAX = 20
+"""For `redacted`: the longest prefix that is shown, in characters."""
 
 _NAMED = re.compile(r"""(token |with |stream )?(?<!\w)b?(['"])((?:\\.|(?!\2)[^\\])*)\2""")
 

@@ -19,8 +19,11 @@ from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Access
 from replidict.machine.clock import LATEST, ClusterClock
 
-TOKEN_ROW, SESSION_ROW = "access", "session"
-"""The kinds of the named rows."""
+TOKEN_ROW = "access"
+"""The kind of the named rows that hold tokens."""
+
+SESSION_ROW = "session"
+"""The kind of the named rows that hold the sessions of tokens."""
 
 
 class TokenRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +53,8 @@ class TokenTable:
         """What has happened to tokens, for the node's log. This is not part of the replicated state."""
         self.version = object()
         """Replaced whenever a token is changed or removed."""
-        self._clock, self._dirty = clock, dirty
+        self._clock = clock
+        self._dirty = dirty
         self._numbers: dict[str, int] = {}  # `Deadlines` needs a number for each token that expires
         self._next_number = count().__next__
 
@@ -103,7 +107,8 @@ class TokenTable:
 
     def add_session(self, session: int, token_id: str) -> None:
         """Record that a session belongs to a token."""
-        self.owners[session], self.sessions[token_id][session] = token_id, 0
+        self.owners[session] = token_id
+        self.sessions[token_id][session] = 0
         self._dirty.add(f"{SESSION_ROW}:{session}")
 
     def forget_session(self, session: int) -> None:

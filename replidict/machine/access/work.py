@@ -17,8 +17,11 @@ TOO_MUCH_WORK = (
     "not str: use fewer at a time. Nothing was written"
 )
 
-PLAIN_WORK, SCAN_WORK = 4, BATCH_WORK // 8
-"""The work of most operations, and of one that may search all keys."""
+PLAIN_WORK = 4
+"""The work of most operations."""
+
+SCAN_WORK = BATCH_WORK // 8
+"""The work of an operation that may search all keys."""
 
 
 def work_of(operation: Any) -> int:

@@ -63,7 +63,9 @@ class Evictor:
         moved: Collection[Hashable] = keys.keys_under(prefix) if prefix else keys.items
         is_nested = any(prefix.startswith(each.prefix) and each.prefix != prefix for each in accounts)
         if is_nested and len(moved) > len(keys.items) // 8:  # moving a key takes much longer than counting it
-            accounts, old, moved = [Account(each.prefix, each.row) for each in accounts], None, keys.items
+            accounts = [Account(each.prefix, each.row) for each in accounts]
+            old = None
+            moved = keys.items
         table = QuotaTable(accounts, keys.coordination, keys.level)
         table.take_over(old, moved, keys.items)
         keys.quotas = table
@@ -143,7 +145,8 @@ class Evictor:
             self._budget_index = self._keys.applied_index
             self._budget = PIECE
         budget = self._budget + written
-        victims, freed = {}, 0
+        victims = {}
+        freed = 0
         for item in account.evictable:
             if freed >= needed or not budget:
                 break

@@ -56,7 +56,8 @@ def _growth_of_put(keys: KeyMap, key: Hashable, encoded: bytes, value: bytes) ->
 
 def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
     """Return the size of a new key without its value. If it is named like an entry of a queue, it becomes a job."""
-    size, queues = keys.weights.key(compact_key(key, encoded)), keys.coordination.queues.indexes
+    size = keys.weights.key(compact_key(key, encoded))
+    queues = keys.coordination.queues.indexes
     return size + JOB_BYTES if queues and type(key) is str and key[:-DIGITS] in queues and is_numbered(key) else size
 
 
@@ -82,7 +83,8 @@ class Growth:
     """Works out what an operation would do to the size if its conditions were met. This changes nothing."""
 
     def __init__(self, keys: KeyMap) -> None:
-        self._keys, self._queues = keys, keys.coordination.queues
+        self._keys = keys
+        self._queues = keys.coordination.queues
         self._planned: dict[Hashable, _Cost | None] = {}  # None for a removed key
         self._series: dict[str, Series] = {}
         self._names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
@@ -145,7 +147,8 @@ class Growth:
                 removals -= max(self._add_entry(write.operation, removals + 1) - 1, 0)
                 continue
             key = key_of(write.prefix, write.number)
-            item, cost = self._keys.items.get(key), self._planned.get(key)
+            item = self._keys.items.get(key)
+            cost = self._planned.get(key)
             if cost and (item is None or item.position not in self._queues.jobs):
                 job = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
                 self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job)

@@ -56,7 +56,8 @@ class Account:
     """A quota, and the keys that count towards it."""
 
     def __init__(self, prefix: str, row: QuotaRow) -> None:
-        self.prefix, self.row = prefix, row
+        self.prefix = prefix
+        self.row = row
         self.clear()
 
     def clear(self) -> None:
@@ -86,7 +87,8 @@ def _ends_in_id(key: str) -> bool:
 
     The prefix of a stream may end in a digit, too. But the numbers of its first 10**11 entries begin with five zeros.
     """
-    before, digits = key[-2 * DIGITS : -DIGITS], key[-DIGITS:]
+    before = key[-2 * DIGITS : -DIGITS]
+    digits = key[-DIGITS:]
     return not digits.startswith("00000") and _START_OF_ID.search(before) is not None
 
 
@@ -98,7 +100,8 @@ class QuotaTable:
         self.accounts = {account.prefix: account for account in sorted(accounts, key=lambda each: each.prefix)}
         self.make_room: Callable[[], None] | None = None
         """Evicts keys for the current operation. It is called once, when that begins to change keys."""
-        self._expiring, self._jobs = coordination.leases.expiring, coordination.queues.jobs
+        self._expiring = coordination.leases.expiring
+        self._jobs = coordination.queues.jobs
         self._weigh_key, self._expiry_bytes = weights_at(level)
         self._evicts_ids = level >= IDS_LEVEL
         self._changing: dict[Hashable, None] = {}  # the keys that have been subtracted (rule 3)
@@ -136,8 +139,12 @@ class QuotaTable:
     def measure(self, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> tuple[list[Item], int, int]:
         """For keys of one account, return the items that may be evicted (rule 4), their size, and the size of the
         others, without jobs. Keys that don't exist are skipped."""
-        evictable, size, protected = [], 0, 0
-        weigh, expiring, jobs = self.weigh, self._expiring, self._jobs
+        evictable = []
+        size = 0
+        protected = 0
+        weigh = self.weigh
+        expiring = self._expiring
+        jobs = self._jobs
         for key in paced(keys):
             if type(key) is not str or (item := items.get(key)) is None:
                 continue

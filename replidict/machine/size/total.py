@@ -9,9 +9,15 @@ from __future__ import annotations
 from replidict.machine.key_map import KeyMap
 from replidict.machine.queues import JOB_BYTES
 
-SERIES_BYTES, INDEX_BYTES, SERIES_FREE_BYTES = 500, 900, 1024 * 1024
-"""The memory for a stream or queue, and the further memory for a queue. They outlive their entries, so only the total
-above `SERIES_FREE_BYTES` counts, and an empty dict normally has the size 0."""
+SERIES_BYTES = 500
+"""The memory for a stream or queue."""
+
+INDEX_BYTES = 900
+"""The further memory for a queue."""
+
+SERIES_FREE_BYTES = 1024 * 1024
+"""Streams and queues outlive their entries, so only their total above this counts. An empty dict then normally has the
+size 0."""
 
 
 def size_of(keys: KeyMap) -> int:

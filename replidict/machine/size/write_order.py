@@ -47,7 +47,8 @@ class WriteOrder:
                 self._bounds.append(_rank(part[0]))
 
     def _add(self, item: Item) -> None:
-        rank, at = _rank(item), len(self._bounds)
+        rank = _rank(item)
+        at = len(self._bounds)
         run = self._runs[at]
         if run and _rank(run[-1]) < rank:
             run.append(item)

@@ -236,8 +236,10 @@ class _Msgspec:
         Raises `TypeError` if msgspec can't convert the type, or would skip one of its constraints.
         """
         self._hook = _dump_object if other_classes else _dump_model
-        self._annotation, self._schema = annotation, schema.type_info(annotation)
-        self._has_named_tuples, handed_over = False, []
+        self._annotation = annotation
+        self._schema = schema.type_info(annotation)
+        self._has_named_tuples = False
+        handed_over = []
         for node in _nodes_of(self._schema, {}):
             if isinstance(node, schema.CustomType) and is_model(node.cls):
                 _pydantic_for(node.cls)
@@ -359,7 +361,8 @@ class _Pydantic:
                 # A strict model would refuse plain data, such as the value of an enum.
                 return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=by_alias)
             except self._invalid as error:
-                before, data = data, self._with_members(data, error.errors())
+                before = data
+                data = self._with_members(data, error.errors())
                 if data is before:
                     texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
                     more = error.error_count() - len(texts)

@@ -50,12 +50,14 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
 
     `is_default` is True within the default of a model's field, which pydantic converts only when it reads it.
     """
-    kind, other = type(value), type(back)
+    kind = type(value)
+    other = type(back)
     if kind is other and kind in SCALARS:
         return [] if _is_same_scalar(value, back) else [_CHANGED]
     if value is back:
         return []
-    fields, others = fields_of(value), fields_of(back)
+    fields = fields_of(value)
+    others = fields_of(back)
     if fields is not None and others is not None:
         if _is_same_class(kind, other):
             return _of_fields(value, back, fields, others)
@@ -74,7 +76,8 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
 def _is_same_scalar(value: Any, back: Any) -> bool:
     kind = type(value)
     if kind is dt.datetime:  # `==` ignores `fold` within a zone, and is never true for a repeated hour across zones
-        offset, other = value.utcoffset(), back.utcoffset()
+        offset = value.utcoffset()
+        other = back.utcoffset()
         if offset is not None and other is not None:
             return bool(value.replace(tzinfo=None) - back.replace(tzinfo=None) == offset - other)
     elif kind is Decimal and (value.is_nan() or back.is_nan()):  # a signalling NaN can't be compared
@@ -97,7 +100,8 @@ def _within(step: str, found: list[Difference]) -> list[Difference]:
 
 def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, Any]) -> list[Difference]:
     kind: Any = type(value)
-    given, found = getattr(value, "__pydantic_fields_set__", fields), {}
+    given = getattr(value, "__pydantic_fields_set__", fields)
+    found = {}
     for name, field in fields.items():
         if name not in others:
             found[name] = [_LOST]
@@ -160,7 +164,9 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
 
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
-    kinds, others, found = list(map(type, value)), list(map(type, back)), []
+    kinds = list(map(type, value))
+    others = list(map(type, back))
+    found = []
     if isinstance(value, deque) and value.maxlen not in (None, getattr(back, "maxlen", None)):
         found.append(Difference("lost", "the maxlen of the deque would be lost"))
     if isinstance(value, Set) or isinstance(back, Set):
@@ -179,7 +185,8 @@ def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
 def _of_set(value: Any, back: Any) -> list[Difference]:
     if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
         return [_CHANGED]
-    equal, found = {item: item for item in back}, []
+    equal = {item: item for item in back}
+    found = []
     strays = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
     for item in value:
         candidates = [equal[item]] if item in equal else strays
@@ -198,7 +205,8 @@ def _of_object(value: Any, back: Any) -> list[Difference]:
         if value == back:
             return []
     with suppress(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
-        state, other = value.__reduce_ex__(2), back.__reduce_ex__(2)
+        state = value.__reduce_ex__(2)
+        other = back.__reduce_ex__(2)
         if not any(state[3:]) and not differences(state[1:3], other[1:3]):
             return []
     return [_CHANGED]

@@ -81,7 +81,8 @@ def _fields(value: Any, data: Any) -> Iterator[tuple[str, Any, Any, Any]]:
     """Yield the name, value, plain data and default of each field or item that the class of `value` knows."""
     value = without_root(value)
     kind: Any = type(value)
-    names, data = field_names(kind) or {}, by_names(kind, data) if isinstance(data, dict) else data
+    names = field_names(kind) or {}
+    data = by_names(kind, data) if isinstance(data, dict) else data
     for step, part in parts(value, data).items():
         default = defaults_of(kind)[names[step]] if step in names else UNSET
         yield "" if isinstance(value, Set) else str(step), part, data[step], default

@@ -79,7 +79,8 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     `old` is the value of `stored`, or `UNREADABLE`. `new` is the value of `data`. If an object was removed, or replaced
     with one of another class, its unknown fields go with it.
     """
-    old, new = without_root(old), without_root(new)
+    old = without_root(old)
+    new = without_root(new)
     kind: Any = type(new)
     if type(stored) not in NESTED or type(data) not in NESTED or isinstance(stored, dict) != isinstance(data, dict):
         return
@@ -89,10 +90,12 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
         if name >= len(data) if isinstance(data, list | tuple) else name not in data:
             yield Unknown(kind, name, field, data)
     stored = by_names(kind, stored) if isinstance(stored, dict) else stored
-    olds, news = parts(old, stored), parts(new, data)
+    olds = parts(old, stored)
+    news = parts(new, data)
     steps = {step: step for step in news}
     if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
-        was, now = _stored_keys(old, stored), _stored_keys(new, data)
+        was = _stored_keys(old, stored)
+        now = _stored_keys(new, data)
         steps = {was[key]: now[key] for key in now if key in was}
     elif isinstance(old, Set) and new and len({*map(type, old), *map(type, new)}) > 1:
         yield from _homeless_in_set(old, stored)
@@ -211,11 +214,13 @@ def drop_aliases(value: Any, data: Any) -> None:
 def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
     """Change the fields of `value` that a default factory has filled in, because `data` lacks them, to those of
     `other`."""
-    value, other = without_root(value), without_root(other)
+    value = without_root(value)
+    other = without_root(other)
     kind: Any = type(value)
     if type(value) is not type(other) or type(data) not in NESTED:
         return
-    mine, others = parts(value, data), parts(other, other_data)
+    mine = parts(value, data)
+    others = parts(other, other_data)
     if (names := field_names(kind)) is not None:
         if isinstance(data, dict):
             given = {*data, *(name for name, alias in aliases_of(kind) if alias in data)}

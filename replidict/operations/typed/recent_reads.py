@@ -23,8 +23,11 @@ from typing import Any, NamedTuple
 from replidict.operations.typed.other_versions import incomplete_objects
 from replidict.operations.typed.plain_data import NESTED, SCALARS, SEQUENCES, field_names, fields_of
 
-KEPT_BYTES, OBJECT_BYTES = 4 * 2**20, 1024
-"""How much is remembered at least, and what each object adds to its encoded size. At most twice as much is kept."""
+KEPT_BYTES = 4 * 2**20
+"""How much is remembered at least. At most twice as much is kept."""
+
+OBJECT_BYTES = 1024
+"""What each object adds to its encoded size."""
 
 
 class _Read(NamedTuple):
@@ -136,7 +139,8 @@ def _children(value: Any) -> list[Any]:
 
 def _walk(value: Any) -> Iterator[Any]:
     """Yield a value and its parts once each, except for scalars."""
-    pending, seen = [value], set()
+    pending = [value]
+    seen = set()
     for each in pending:
         if type(each) not in SCALARS and id(each) not in seen:
             seen.add(id(each))

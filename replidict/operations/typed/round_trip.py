@@ -36,7 +36,9 @@ class RoundTrips:
 
     def __init__(self, converter: Converter, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> None:
         """`encode` and `decode` convert between plain data and bytes."""
-        self._converter, self._encode, self._decode = converter, encode, decode
+        self._converter = converter
+        self._encode = encode
+        self._decode = decode
 
     def usual(self, value: Any) -> Trip:
         """Store a value as its class serializes it."""
@@ -87,8 +89,11 @@ class RoundTrips:
         serializers, which their validators may rely on."""
         if not differences(value, back):
             return data
-        value, back = without_root(value), without_root(back)
-        mine, others, fields = parts(value, data), parts(back, data), fields_of(value)
+        value = without_root(value)
+        back = without_root(back)
+        mine = parts(value, data)
+        others = parts(back, data)
+        fields = fields_of(value)
         has_other_keys = isinstance(value, Mapping) and value.keys() != back.keys()
         if isinstance(value, Set) or has_other_keys or not mine or mine.keys() != others.keys():
             return self._converter.dump_own(value)

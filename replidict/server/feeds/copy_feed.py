@@ -65,7 +65,8 @@ class Subscriber(ABC):
     old_secret = False
 
     def __init__(self) -> None:
-        self.release, self.max_level = THIS, LEVEL
+        self.release = THIS
+        self.max_level = LEVEL
         self.accepted = False
         """Whether the process was told that it may use this node."""
         self.feed: Feed | None = None
@@ -105,7 +106,9 @@ class CopyFeed(ABC, Generic[Served]):
     otherwise."""
 
     def __init__(self, node: RaftNode, cluster: ClusterAdmin, kind: str) -> None:
-        self._node, self._cluster, self._kind = node, cluster, kind
+        self._node = node
+        self._cluster = cluster
+        self._kind = kind
         self._processes: dict[int, Served] = {}
         self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
         self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 3)
@@ -236,7 +239,9 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _renew(self, process: Served, request: msg.Renew) -> None:
         """Renew a process's leases in this node's own session, and tell it which of them are open."""
-        proposals, coordination, token = self._node.proposals, self._node.machine.coordination, process.token
+        proposals = self._node.proposals
+        coordination = self._node.machine.coordination
+        token = process.token
         leases = request.leases
         operation: cmd.Operation = cmd.RenewLeases(leases)
         if token is not None:
@@ -371,7 +376,8 @@ class CopyFeed(ABC, Generic[Served]):
     def _report_status(self, now: float) -> None:
         """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
         seconds."""
-        node, engine = self._node, self._node.engine
+        node = self._node
+        engine = self._node.engine
         route = engine.forwarding.route()
         if route != self._route:
             self._route = route
@@ -380,7 +386,8 @@ class CopyFeed(ABC, Generic[Served]):
                 process.commands.clear()  # processes resend unanswered commands when the route changes
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
-        state, full = engine.state, not engine.state.has_room()
+        state = engine.state
+        full = not engine.state.has_room()
         out_of_memory = node.proposals.out_of_memory
         unusual = (
             engine.forwarding.frees_room,
@@ -398,14 +405,17 @@ class CopyFeed(ABC, Generic[Served]):
             return
         self._expired = expired
         if is_for_all:
-            self._reported, self._report_at = told, now + STATUS_INTERVAL
+            self._reported = told
+            self._report_at = now + STATUS_INTERVAL
         if engine.forwarding.alone:
             node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
         level = node.feature_level
-        too_high, final = "", False
+        too_high = ""
+        final = False
         if level.current < LEVEL:
             needed = level.current + 1
-            too_high, final = level.why_not(needed), level.refusal(needed) is not None
+            too_high = level.why_not(needed)
+            final = level.refusal(needed) is not None
         number = None if route is None else self._routes
         # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
         fresh_as_of = min(engine.read_index.fresh_as_of, now)

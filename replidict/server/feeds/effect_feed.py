@@ -67,7 +67,8 @@ class EffectFeeds:
 
     def __init__(self, node: RaftNode, workers: Workers) -> None:
         """`workers` answer the queries that may take long."""
-        self.node, self.workers = node, workers
+        self.node = node
+        self.workers = workers
         self.feeds: dict[EffectFeed, None] = {}
         self.of_outcome: dict[tuple[int, int] | bytes, EffectFeed] = {}
         """Who waits for a batch, by its session and sequence number, or for a session, by its nonce."""
@@ -137,8 +138,11 @@ class EffectFeed(Feed):
 
     def __init__(self, feeds: EffectFeeds, connection: FrameConnection, wake: Callable[[], None]) -> None:
         """`wake` is called when `send` has something to do."""
-        self._feeds, self._node, self._machine = feeds, feeds.node, feeds.node.machine
-        self._connection, self._wake = connection, wake
+        self._feeds = feeds
+        self._node = feeds.node
+        self._machine = feeds.node.machine
+        self._connection = connection
+        self._wake = wake
         # What the process has asked for.
         self._prefixes: tuple[str, ...] = ()
         self._pins: dict[int, Hashable] = {}
@@ -170,7 +174,8 @@ class EffectFeed(Feed):
 
     def subscribe(self, wanted: msg.Subscribe) -> None:
         """Add to what the process is told."""
-        history, feeds = self._node.history, self._feeds
+        history = self._node.history
+        feeds = self._feeds
         history.follow()
         self._copy(map(unpack_text, wanted.prefixes))
         if self._index < 0 and wanted.resume is not None:
@@ -191,7 +196,8 @@ class EffectFeed(Feed):
 
     def _copy(self, prefixes: Iterable[str]) -> None:
         """Add to the prefixes that the process copies. The next update has their keys."""
-        history, added = self._node.history, sorted({*prefixes} - {*self._prefixes})
+        history = self._node.history
+        added = sorted({*prefixes} - {*self._prefixes})
         self._prefixes += (*added,)
         self._new_prefixes += added
         for prefix in added:
@@ -310,7 +316,8 @@ class EffectFeed(Feed):
         """Report that a copied key has a new deadline."""
         self._changed_keys[key] = None
         if len(self._changed_keys) > RETIMED_MAX:
-            self._changed_keys, self._needs_whole = {}, True
+            self._changed_keys = {}
+            self._needs_whole = True
         self._notify()
 
     def begin_again(self) -> None:
@@ -390,7 +397,9 @@ class EffectFeed(Feed):
 
     def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
         """Send the next effects of a stream. Returns the stream, or None if it has ended, and the amount of work."""
-        chunk, size, rest = list[fx.Effect](), 0, None
+        chunk = list[fx.Effect]()
+        size = 0
+        rest = None
         for effect in stream:
             size += chunks.CHUNK_BYTES if effect is None else effect_bytes(effect)
             if effect is not None:
@@ -412,13 +421,17 @@ class EffectFeed(Feed):
         machine = self._machine
         self._follow_history()
         streams, is_whole = self._keys_of_update()
-        keys, self._changed_keys = self._changed_keys, {}
+        keys = self._changed_keys
+        self._changed_keys = {}
         streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
-        watches, self._changed_watches = self._changed_watches, {}
+        watches = self._changed_watches
+        self._changed_watches = {}
         streams += self._events(watches)
         rest = [*self._lease_states(), *self._standings(), *self._outcomes, *self._queries.take_answers()]
         rest.append(self._progress(is_whole))
-        self._outcomes, self._has_news, self._index = [], False, machine.applied_index
+        self._outcomes = []
+        self._has_news = False
+        self._index = machine.applied_index
         return chain(*streams, rest)
 
     def _follow_history(self) -> None:
@@ -453,15 +466,18 @@ class EffectFeed(Feed):
             changes = self._changes_of_copy(pieces)
         streams = [] if changes is None else [changes]
         if self._new_prefixes:
-            prefixes, self._new_prefixes = outermost(self._new_prefixes), []
+            prefixes = outermost(self._new_prefixes)
+            self._new_prefixes = []
             gathering = gather(self._machine, None if "" in prefixes else [*map(KeyRange, prefixes)], self._gatherings)
             streams += gathering.wait(), self._rows(gathering.take())
         return streams, changes is None
 
     def _changes_while_away(self) -> Stream | None:
         """Return what a process needs to keep the copy with which it has come, or None if it can't (rule 6)."""
-        resume, self._resume = self._resume, None
-        history, machine = self._node.history, self._machine
+        resume = self._resume
+        self._resume = None
+        history = self._node.history
+        machine = self._machine
         if resume is None or not history.oldest <= resume.revision <= machine.revision:
             return None
         named = {*resume.prefixes}
@@ -479,7 +495,8 @@ class EffectFeed(Feed):
     def _changes_of_copy(self, pieces: list[Sequence[KeyChange]], after: int = 0) -> Stream:
         if not pieces:
             return
-        prefixes, pins = self._prefixes, {*self._pins.values()}
+        prefixes = self._prefixes
+        pins = {*self._pins.values()}
         for change in search_changes(pieces, lambda key: key in pins or fx.is_under(key, prefixes)):
             if change is None:
                 yield None
@@ -506,10 +523,12 @@ class EffectFeed(Feed):
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
         """Return the events of these watches. They share one list of pieces, because each may need all of them."""
-        history, taps = self._node.history, [self._watches[number] for number in watches]
+        history = self._node.history
+        taps = [self._watches[number] for number in watches]
         taken = [(tap.revision, range(0) if tap.first is None else tap.take()) for tap in taps]
         first = min((numbers.start for _, numbers in taken if numbers), default=history.end)
-        pieces, oldest = [*map(history.piece, range(first, history.end))], history.oldest
+        pieces = [*map(history.piece, range(first, history.end))]
+        oldest = history.oldest
 
         def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
             if numbers is None or watches[number]:
@@ -523,7 +542,8 @@ class EffectFeed(Feed):
         return [events(number, tap, *each) for number, tap, each in zip(watches, taps, taken, strict=True)]
 
     def _lease_states(self) -> list[fx.LeaseState]:
-        leases, self._changed_leases = self._changed_leases, set()
+        leases = self._changed_leases
+        self._changed_leases = set()
         return [*map(self._lease_state, sorted(leases))]
 
     def _lease_state(self, lease: int) -> fx.LeaseState:
@@ -539,7 +559,8 @@ class EffectFeed(Feed):
 
     def _standings(self) -> Iterator[fx.Standing]:
         """Describe the requests that have changed, and follow them for as long as they exist."""
-        requests, self._changed_requests = self._changed_requests, {}
+        requests = self._changed_requests
+        self._changed_requests = {}
         for request in requests:
             standing = self._standing(request, self._requests[request])
             if standing.token is None and not standing.waits:
@@ -550,9 +571,12 @@ class EffectFeed(Feed):
             yield standing
 
     def _progress(self, is_whole: bool) -> fx.Progress:
-        machine, feeds = self._machine, self._feeds
-        coordination, locks = machine.coordination, machine.coordination.locks
-        settings, rows = [*map(machine.system_rows.encoded.get, SETTINGS)], None
+        machine = self._machine
+        feeds = self._feeds
+        coordination = machine.coordination
+        locks = machine.coordination.locks
+        settings = [*map(machine.system_rows.encoded.get, SETTINGS)]
+        rows = None
         if settings != self._settings:
             self._settings = settings
             rows = {name: data for name, data in zip(SETTINGS, settings, strict=True) if data is not None}
@@ -597,7 +621,8 @@ class EffectFeed(Feed):
 
 def _leased_keys(machine: StateMachine) -> list[Hashable] | None:
     """Return all keys that have a lease, or None if there are too many to list in one step."""
-    leases, keys = machine.coordination.leases, list[Hashable]()
+    leases = machine.coordination.leases
+    keys = list[Hashable]()
     for lease in paced(leases.open):
         keys += leases.keys_of(lease, LEASED_MAX)
         if len(keys) >= LEASED_MAX:

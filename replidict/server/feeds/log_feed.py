@@ -42,7 +42,8 @@ class LogFeeds:
     """What the log feeds of one kind of process share. Only the node's thread may use it."""
 
     def __init__(self, node: RaftNode, kind: str) -> None:
-        self.node, self._kind = node, kind
+        self.node = node
+        self._kind = kind
         self.may_copy_state = True
         """False once this step has copied the state (rule 2)."""
         self.catching_up: dict[LogFeed, int] = {}
@@ -77,8 +78,10 @@ class LogFeed(Feed):
 
     def __init__(self, feeds: LogFeeds, connection: FrameConnection, release: Release, copied: int) -> None:
         """`copied` is the index of the last entry in the process's copy, or -1 if it has none."""
-        self._feeds, self._node = feeds, feeds.node
-        self._connection, self._release = connection, release
+        self._feeds = feeds
+        self._node = feeds.node
+        self._connection = connection
+        self._release = release
         self.sent = copied
         """The index of the last entry sent to the process."""
         self.state_bytes = 0
@@ -110,7 +113,8 @@ class LogFeed(Feed):
     def _send_entries(self) -> bool:
         """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
         first. Returns whether everything was sent."""
-        engine, connection = self._node.engine, self._connection
+        engine = self._node.engine
+        connection = self._connection
         applied = engine.state.last_applied
         while self._state_steps is not None or self.sent < applied:
             if connection.full or connection.dead:
@@ -135,7 +139,8 @@ class LogFeed(Feed):
         return True
 
     def _begin_state(self) -> None:
-        machine, applied = self._node.machine, self._node.machine.applied_index
+        machine = self._node.machine
+        applied = self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
         items = map(itemgetter(1), machine.pairs())
@@ -155,9 +160,11 @@ class LogFeed(Feed):
 
     def _next_rows(self, items: Iterator[Item]) -> list[msg.Row]:
         """Take the rows for one message, and add their size to `state_bytes`."""
-        rows, size = [], 0
+        rows = []
+        size = 0
         for item in items:
-            key, value = item.stored_key, item.value
+            key = item.stored_key
+            value = item.value
             if isinstance(key, str):  # as `item.key` does, without a call for each row
                 key = encode_text(key)
             rows.append((item.position, key, value, item.revision))
@@ -168,7 +175,8 @@ class LogFeed(Feed):
 
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
         """Send the header with these rows. Each ttl has one, so they are encoded a chunk at a time."""
-        encoded, count = bytearray(), 0
+        encoded = bytearray()
+        count = 0
         for number, part in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
             if number == 1:  # a process keeps waiting once it has a header, and the complete one replaces this one
                 self._connection.send(msg.encode(header))

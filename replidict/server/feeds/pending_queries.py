@@ -51,8 +51,11 @@ class PendingQueries:
     ) -> None:
         """`workers` answer the queries that may take long. The owner advances `gatherings`, and is woken when there is
         something to send."""
-        self._node, self._machine = node, node.machine
-        self._workers, self._gatherings, self._wake = workers, gatherings, wake
+        self._node = node
+        self._machine = node.machine
+        self._workers = workers
+        self._gatherings = gatherings
+        self._wake = wake
         self._reads: dict[int, Read] = {}
         self._quick: dict[int, Query] = {}
         self._scans: dict[int, Query] = {}
@@ -65,7 +68,8 @@ class PendingQueries:
 
     def ask(self, message: msg.AskQuery) -> None:
         """Accept a query."""
-        number, query = message.number, decode_query(message.query)
+        number = message.number
+        query = decode_query(message.query)
         if len(self._reads) + len(self._quick) + len(self._scans) + len(self.answers) >= PENDING_MAX:
             raise WireError("protocol", "it sends queries without waiting for the answers")
         if not message.linearizable:
@@ -130,7 +134,8 @@ class PendingQueries:
 
     def _ready(self) -> list[int]:
         """Return the numbers of the answers that may be sent (rule 2)."""
-        applied, waits = self._machine.applied_index, self._node.engine.state.leader is not None
+        applied = self._machine.applied_index
+        waits = self._node.engine.state.leader is not None
         return [number for number, (index, _) in self.answers.items() if index <= applied or not waits]
 
     def _queue(self, number: int, query: Query) -> None:
@@ -165,8 +170,10 @@ class PendingQueries:
 
     def begin_scan(self) -> None:
         """Begin the oldest scan."""
-        machine, number = self._machine, next(iter(self._scans))
-        self._scanning, query = number, self._scans.pop(number)
+        machine = self._machine
+        number = next(iter(self._scans))
+        self._scanning = number
+        query = self._scans.pop(number)
         if isinstance(query, Pairs) and query.limit is None:
             after = None if query.after is None else unpack_text(query.after)
             prefixes = self._visible(None if query.prefix is None else unpack_text(query.prefix))

@@ -57,16 +57,22 @@ WATCHES_MAX = 10_000
 BATCHES_MAX = 64
 """How many batches of one process may wait for their outcome, or have an outcome that it has not read."""
 
-ITEM_BYTES, DECODED = 2048, 16
-"""What a watch, pin or query counts as, and how many times larger a query may be in memory than in its message."""
+ITEM_BYTES = 2048
+"""What a watch, pin or query counts as."""
 
-BACKLOGS_MAX, STALLED = 16, 5.0
+DECODED = 16
+"""How many times larger a query may be in memory than in its message."""
+
+BACKLOGS_MAX = 16
+STALLED = 5.0
 
 NONCE_BYTES = 16
 
-SEARCH_SHARE, SEARCH_BURST = 0.5, 2.0
-"""The node's thread checks the ranges that transactions have read. One token gets this share of its time for that, and
-this many seconds in a row."""
+SEARCH_SHARE = 0.5
+"""The node's thread checks the ranges that transactions have read. One token gets this share of its time for that."""
+
+SEARCH_BURST = 2.0
+"""How many seconds in a row one token gets for those checks."""
 
 
 class Allowance:
@@ -110,7 +116,8 @@ class TokenQueries(PendingQueries):
     def _answer_to(self, query: Query) -> fx.Answer:
         if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
             return answer_for(self.access, self._node, query)
-        allowance, began = self.allowance, self._node.engine.clock()
+        allowance = self.allowance
+        began = self._node.engine.clock()
         if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
             raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
         spent = thread_time()
@@ -134,7 +141,9 @@ class TokenFeed(EffectFeed):
         allowance: Allowance,
     ) -> None:
         super().__init__(feeds, connection, wake)
-        self._token, self._access, self._allowance = token, token.access, allowance
+        self._token = token
+        self._access = token.access
+        self._allowance = allowance
         self._options = feeds.node.engine.state.options
         self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
         self._has_subscribed = False
@@ -292,7 +301,8 @@ class TokenFeed(EffectFeed):
         if isinstance(command, cmd.OpenSession):
             if len(command.nonce) != NONCE_BYTES or self._is_awaited_by_other(command.nonce):
                 raise WireError("protocol", "it has sent an invalid nonce")
-            name, command = command.nonce, cmd.OpenTokenSession(command.nonce, self._token.id)
+            name = command.nonce
+            command = cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
             work = accumulate(map(work_of, paced(command.operations)))
             if any(so_far > BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
@@ -352,7 +362,8 @@ class TokenFeed(EffectFeed):
 
     @override
     def _begin_update(self) -> Stream:
-        answered, self._new_ids = self._queries.due(), 0
+        answered = self._queries.due()
+        self._new_ids = 0
         if self._access != self._token.access:
             self._grant_rights()
         update = super()._begin_update()

@@ -62,7 +62,8 @@ class Loop:
         heap = self._heap
         while heap and heap[0][0] <= end:
             time, _, timer = heapq.heappop(heap)
-            action, timer.action = timer.action, None
+            action = timer.action
+            timer.action = None
             if action is not None:
                 self.now = time
                 self.events += 1

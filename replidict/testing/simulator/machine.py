@@ -109,7 +109,8 @@ class SimulatedBackground:
         job = Call(partial(function, *arguments))
         call = Call(job.result)
         begin = max(self._free_at, self._loop.now)
-        work, rest = self._duration(), self._duration()
+        work = self._duration()
+        rest = self._duration()
         self._free_at = begin + work + rest
 
         def run() -> None:
@@ -286,7 +287,8 @@ class Machine:
         network = self.cluster.network
         if network.endpoint_at(self.location) == self.endpoint:
             network.listening[self.location] = None
-        self.location, network.listening[address] = address, self.endpoint
+        self.location = address
+        network.listening[address] = self.endpoint
 
     @property
     def member(self) -> str:
@@ -398,7 +400,8 @@ class Machine:
             hook()
 
     def _transport(self, *arguments: Any) -> SimulatedTransport:
-        cluster, on_send = self.cluster, partial(self.cluster.observer.sent, self)
+        cluster = self.cluster
+        on_send = partial(self.cluster.observer.sent, self)
         process_id = f"{cluster.loop.now:016.6f} {self.endpoint} {self.incarnation}"
         process = Process(self.disk.node_id, process_id)
         hello = SimulatedHello(process, self.release, cluster.options.lease_reads, self.location)
@@ -412,7 +415,8 @@ class Machine:
         self.lag += self.cluster.fsync_time * self.slowness * (0.5 + self.rng.random())
         if self.next_hang:
             self.cluster.trace.note(self.address, "disk hangs", f"for {self.next_hang:.3f} s")
-            self.lag, self.next_hang = self.lag + self.next_hang, 0.0
+            self.lag = self.lag + self.next_hang
+            self.next_hang = 0.0
 
     def crash(self, *, silently: bool = False) -> None:
         """Kill the process or, with `silently`, cut the machine's power."""
@@ -464,7 +468,8 @@ class Machine:
         self.stop(ClosedError("closed"))
 
     def _gone(self, silently: bool) -> SimulatedNode | None:
-        node, self.node = self.node, None
+        node = self.node
+        self.node = None
         if node is None:
             return None
         self.paused = False
@@ -534,13 +539,15 @@ class Machine:
             self._schedule_at(min(since + (due - showed) / rate + 1e-9, now + LONGEST_PAUSE))
 
     def _step(self) -> None:
-        node, cluster = self.node, self.cluster
+        node = self.node
+        cluster = self.cluster
         self._timer = None
         if node is None or self.paused:
             return
         self._stepping = True
         cluster.counters["steps"] += 1
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         engine = node.engine
         before = (engine.state.last_applied, engine.log.last_index)
         transport = self.transport
@@ -566,7 +573,8 @@ class Machine:
             raise Violation("internal error", f"{self.address}: {traceback.format_exc()}") from error
         finally:
             self._stepping = False
-            lag, self.lag = self.lag, 0.0
+            lag = self.lag
+            self.lag = 0.0
         if inbox or before != (engine.state.last_applied, engine.log.last_index):
             self._idle_steps = 0
         else:
@@ -645,8 +653,10 @@ class World:
         """Let a machine call an address, to find out which node answers there."""
 
         def answer() -> str:
-            network, endpoint = self.network, self.network.endpoint_at(address)
-            called, ends = self.machines.get(endpoint), (caller.endpoint, endpoint)
+            network = self.network
+            endpoint = self.network.endpoint_at(address)
+            called = self.machines.get(endpoint)
+            ends = (caller.endpoint, endpoint)
             is_blocked = network.blocked[ends] or network.blocked[endpoint, caller.endpoint]
             node_id = self.answers_at.get(address) or (called.disk.node_id if called and called.reachable else None)
             if node_id is None or is_blocked or network.refusing[frozenset(ends)]:

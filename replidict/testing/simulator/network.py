@@ -48,9 +48,11 @@ from replidict.version import Release
 #    receiver drops the silent connection. A new connection works until its first large message.
 
 
-SILENCE_TIMEOUT, HANDSHAKE_TIMEOUT = Timeouts().silence, Timeouts().handshake
-"""How long a connection may go without receiving a message, and how long a handshake may take, in seconds. After that,
-a node drops the connection."""
+SILENCE_TIMEOUT = Timeouts().silence
+"""A node drops a connection on which it has received no message for this many seconds."""
+
+HANDSHAKE_TIMEOUT = Timeouts().handshake
+"""A node drops a connection whose handshake takes longer than this many seconds."""
 
 MOST_MESSAGES = 300_000
 """The maximum number of messages in a run, thirty times the usual number. Exceeding it is reported as a message
@@ -330,7 +332,8 @@ class Network:
     def _flow(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
         channel = connection.channels[direction[1]]
         if not self.blocked[direction] and not connection.cut:
-            stalled, channel.stalled = channel.stalled, []
+            stalled = channel.stalled
+            channel.stalled = []
             for number, kind, data in stalled:
                 self._arrive(connection, direction[1], number, kind, data)
 
@@ -376,7 +379,8 @@ class Network:
         """Schedule an event for one end of a connection. It arrives after all earlier events for that end."""
         if connection.cut:
             return
-        sender, channel = connection.other(receiver), connection.channels[receiver]
+        sender = connection.other(receiver)
+        channel = connection.channels[receiver]
         channel.sent += 1
         channel.bytes += len(data)
         now = self.loop.now + self.ends[sender].lag
@@ -438,7 +442,8 @@ class SimulatedTransport(Transport):
         """The peers to connect to, by name."""
         self._network = network
         self.engine: MemberInterface = engine
-        self._on_send, self._store = on_send, engine.store
+        self._on_send = on_send
+        self._store = engine.store
         self._live: dict[str, SimulatedConnection] = {}
         self._closed: dict[str, SimulatedConnection] = {}  # the most recent connection that each peer has closed
         self._parting: set[SimulatedConnection] = set()  # connections from nodes that are not members
@@ -496,7 +501,8 @@ class SimulatedTransport(Transport):
             hello = self._hello_of_peer(connection)
             connection.peers[self.address] = self.engine.name_of(hello.process.node_id, hello.address) or ""
         address = connection.peers.get(self.address, "")
-        node, live = self.wanted.get(address), self._live.get(address)
+        node = self.wanted.get(address)
+        live = self._live.get(address)
         if kind == "call":
             self._called(connection, node)
         elif connection in self._parting:
@@ -547,7 +553,8 @@ class SimulatedTransport(Transport):
 
     def _admits(self, connection: SimulatedConnection) -> bool:
         """Whether the engine accepts the other end of a connection. If not, that end is refused."""
-        endpoint, hello = connection.other(self.address), self._hello_of_peer(connection)
+        endpoint = connection.other(self.address)
+        hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
         if is_another(self.engine, name, hello):
             refused: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"

@@ -47,7 +47,8 @@ class _SimulatedRunner:
     """The `Runner` of a simulated node. It supports only what plain reads and coroutines need."""
 
     def __init__(self, node: RaftNode) -> None:
-        self.copy, self.address = node, node.engine.address
+        self.copy = node
+        self.address = node.engine.address
 
     def status(self) -> Status:
         """Return the status of the node."""
@@ -168,7 +169,9 @@ class ProgramLoop(AbstractEventLoop):
 
     def __init__(self, world: Loop, is_paused: Callable[[], bool], on_error: Callable[[BaseException], object]) -> None:
         """`on_error` is called with each error of a task or callback that the program doesn't handle."""
-        self._world, self._is_paused, self._on_error = world, is_paused, on_error
+        self._world = world
+        self._is_paused = is_paused
+        self._on_error = on_error
         self._ready: deque[Handle] = deque()
         self._coming = False
         self._tasks: list[Task[Any]] = []
@@ -309,7 +312,10 @@ class Program:
     """Runs the workload on one machine."""
 
     def __init__(self, workload: Workload, machine: Machine, number: int, seed: int) -> None:
-        self._workload, self._machine, self._number, self._seed = workload, machine, number, seed
+        self._workload = workload
+        self._machine = machine
+        self._number = number
+        self._seed = seed
         self._world = machine.cluster
         self._loop: ProgramLoop | None = None
         self._task: asyncio.Task[object] | None = None

@@ -70,7 +70,8 @@ class Nemesis:
         cluster = self._cluster
         cluster.network.heal()
         for machine in cluster.machines.values():
-            machine.slowness, machine.next_hang = 1.0, 0.0
+            machine.slowness = 1.0
+            machine.next_hang = 0.0
             machine.resume()
             self._start(machine)
         self._stopped = True
@@ -178,7 +179,8 @@ class Nemesis:
             return False
         self._rng.shuffle(addresses)
         at = self._rng.randint(1, len(addresses) - 1)
-        left, right = addresses[:at], addresses[at:]
+        left = addresses[:at]
+        right = addresses[at:]
         return self._block([pair for a in left for b in right for pair in ((a, b), (b, a))])
 
     def _one_way(self) -> bool:
@@ -196,7 +198,8 @@ class Nemesis:
 
     def _narrow_link(self) -> bool:
         """Limit the bandwidth of all connections of one machine."""
-        network, rate = self._cluster.network, self._rng.choice((10_000.0, 30_000.0, 200_000.0))
+        network = self._cluster.network
+        rate = self._rng.choice((10_000.0, 30_000.0, 200_000.0))
         for direction in self._around(self._machine().address):
             network.bandwidth[direction] = rate
             self._later(partial(network.bandwidth.pop, direction, None), 3.0)
@@ -372,7 +375,8 @@ class _Run:
     """One run of `simulate`."""
 
     def __init__(self, world: World, workload: Workload, seconds: float, faults: Collection[str]) -> None:
-        self._world, self._seconds = world, seconds
+        self._world = world
+        self._seconds = seconds
         rng = random.Random(f"seed {world.seed} simulation")
         world.network.delay = rng.choice(((0.0002, 0.002), (0.001, 0.02), (0.0001, 0.08)))
         world.fsync_time = rng.choice((0.0003, 0.002, 0.02))

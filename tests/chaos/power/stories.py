@@ -301,7 +301,8 @@ class Repair(Cluster):
         yield from ()
 
     def repair(self) -> Iterator[str]:
-        other, _ = self.open(1), self.open(2)
+        other = self.open(1)
+        _ = self.open(2)
         other.barrier()
         yield "repair"
         d = self.open(0)

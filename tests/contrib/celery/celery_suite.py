@@ -68,7 +68,8 @@ def outcomes(system: str, root: Path, *arguments: str, timeout: float = 3600) ->
 def outcomes_in(root: Path) -> dict[str, str]:
     found = {}
     for case in ET.parse(root / "result.xml").iter("testcase"):
-        name, tags = f"{case.get('classname').rpartition('.')[2]}::{case.get('name')}", {each.tag for each in case}
+        name = f"{case.get('classname').rpartition('.')[2]}::{case.get('name')}"
+        tags = {each.tag for each in case}
         found[name] = "failed" if tags & {"failure", "error"} else "skipped" if "skipped" in tags else "passed"
     return found
 
@@ -77,7 +78,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("-k", default="", help="which tests to run, as for pytest")
     parser.add_argument("--redis-run", type=Path, help="compare with the folder `redis` of an earlier run")
-    arguments, root = parser.parse_args(), Path(tempfile.mkdtemp(prefix="celery-suite-"))
+    arguments = parser.parse_args()
+    root = Path(tempfile.mkdtemp(prefix="celery-suite-"))
     fetch("celery")
     print(f"The logs are in {root}", flush=True)
 

@@ -21,7 +21,8 @@ from tests.support.namespaces import IN_NAMESPACES, ip
 from tests.support.processes import leader, processes
 from tests.support.serving import ROOT, curl
 
-SITE, PASSWORD = "http://127.0.0.1:8000", "a password for this run"
+SITE = "http://127.0.0.1:8000"
+PASSWORD = "a password for this run"
 
 SETTINGS = """
 from pretalx.settings import *

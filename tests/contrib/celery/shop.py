@@ -68,9 +68,12 @@ class Shop:
     """The app, for sending tasks and starting Celery's programs."""
 
     def __init__(self, root, stack, settings):
-        self.root, self._stack, self._settings = root, stack, settings
+        self.root = root
+        self._stack = stack
+        self._settings = settings
         self.app = app_for(**settings)
-        self.note, self.total = self.app.tasks["note"], self.app.tasks["total"]
+        self.note = self.app.tasks["note"]
+        self.total = self.app.tasks["total"]
         (root / "runs").touch()
 
     def start(self, name, *arguments, path=()):

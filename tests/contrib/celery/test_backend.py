@@ -73,7 +73,8 @@ def test_mget_returns_a_list_as_with_redis(app):
 def test_get_is_woken_by_each_state(app, monkeypatch, watches_max):
     """A group waits on a watch for each task or on one for all, and doesn't poll."""
     monkeypatch.setattr(waiting, "WATCHES_MAX", watches_max)
-    later, seen = [("a", 3, "SUCCESS"), ("b", 2, "SUCCESS"), ("a", 1, "PROGRESS")], []
+    later = [("a", 3, "SUCCESS"), ("b", 2, "SUCCESS"), ("a", 1, "PROGRESS")]
+    seen = []
 
     def on_message(meta):
         seen.append(meta["result"])
@@ -167,7 +168,8 @@ def test_a_failed_cleanup_does_not_repeat_the_callback(node, app, monkeypatch):
 @pytest.mark.parametrize("node", [2**20], indirect=True)
 def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
     """Chords finish after `delay` was refused. Retries and results fit even if a task has sent all that it can."""
-    app, large = app_for(token_url), "x" * 5000
+    app = app_for(token_url)
+    large = "x" * 5000
 
     def flood():
         with pytest.raises(DictFull):
@@ -191,7 +193,8 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
 @pytest.mark.parametrize("sender", ["program", "task"])
 def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
     """That holds before any worker has set the quota. Chains continue when the results have filled it."""
-    total, large = app.tasks["total"], "x" * 20_000
+    total = app.tasks["total"]
+    large = "x" * 20_000
     with running(total) if sender == "task" else nullcontext(), pytest.raises(DictFull):
         for _ in range(100):
             total.delay(large)

@@ -41,7 +41,8 @@ def test_a_change_of_leader_repeats_no_task(nodes, tmp_path):
     """Tasks are sent, run and awaited while the leader is killed."""
     with shop_on(nodes, tmp_path, "&ttl=60&timeout=60") as shop:
         shop.worker("a", "--without-mingle")
-        result, victim = start_chord(shop, 100), leader(nodes)
+        result = start_chord(shop, 100)
+        victim = leader(nodes)
         shop.open("gate")
         wait_until(lambda: len(shop.runs) >= 10, "the chord is under way")
         victim.kill()
@@ -53,7 +54,8 @@ def test_a_change_of_leader_repeats_no_task(nodes, tmp_path):
 def test_the_tasks_of_a_killed_worker_run_again(nodes, tmp_path):
     """Their chord finishes, and the dead worker's listener goes away."""
     with shop_on(nodes, tmp_path, "&timeout=60") as shop:
-        victim, result = shop.worker("a", "--without-mingle"), start_chord(shop, 10)
+        victim = shop.worker("a", "--without-mingle")
+        result = start_chord(shop, 10)
         wait_until(lambda: len(shop.runs) == 2, "the worker is busy")
         [listener] = [key for key in leader(nodes).snapshot() if "/listeners/celery.pidbox/" in key]
         kill(victim)

@@ -40,7 +40,8 @@ def connection(token_url):
 
 class Receiver:
     def __init__(self, connection, *queues, **options):
-        self.connection, self.messages = connection, []
+        self.connection = connection
+        self.messages = []
         queues = [Queue(each) if isinstance(each, str) else each for each in queues]
         self.consumer = Consumer(connection, queues, on_message=self.messages.append, **options)
         self.consumer.consume()
@@ -123,7 +124,8 @@ def test_an_emptied_queue_outranks_no_other(node, connection):
     """A worker gives an urgent message back for lack of room, and another worker gets it."""
     send(connection, "urgent", 1)
     receiver = Receiver(connection, "urgent", "bulk", prefetch_count=8)
-    first, own = receiver.next(), connection.default_channel
+    first = receiver.next()
+    own = connection.default_channel
     receiver.run_until(lambda: waiting_requests(node) == 2)
     with connection.clone() as other:
         rival = Receiver(other, "urgent")
@@ -181,7 +183,8 @@ def test_a_backlog_is_drained_in_batches(node, connection, monkeypatch):
     """Taking and acknowledging a message costs much less than one log entry, and keeps the order."""
     monkeypatch.setattr(prefetch, "QUICK_SECONDS", TIMEOUT)  # even on a busy machine
     send(connection, "a", *range(300))
-    before, receiver = node.status().applied_index, Receiver(connection, "a", prefetch_count=32)
+    before = node.status().applied_index
+    receiver = Receiver(connection, "a", prefetch_count=32)
     for _ in range(300):
         receiver.next().ack()
     wait_until(lambda: not any(counts(node, "a")), "all are acknowledged")
@@ -203,7 +206,8 @@ def test_closing_gives_messages_back(node, connection):
     send(connection, "a", 1, 2, 3)
     with connection.clone() as other:
         receiver = Receiver(other, "a")
-        first, _ = receiver.next(), receiver.next()
+        first = receiver.next()
+        _ = receiver.next()
         first.ack()
     assert [(job.number, job.state) for job in node.queue("celery/queues/a/").scan()] == [
         (2, "waiting"),
@@ -231,7 +235,8 @@ def test_purging_removes_a_task_that_keeps_crashing_workers(node, connection):
 
 def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection):
     """Celery then drops the tasks that it holds. A cancelled job doesn't cost it the others."""
-    receiver, copy = Receiver(connection, "a"), copy_of(connection.transport.site.open())
+    receiver = Receiver(connection, "a")
+    copy = copy_of(connection.transport.site.open())
     receiver.run_until(lambda: waiting_requests(node) == 1)
     copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
     send(connection, "a", 1)
@@ -256,7 +261,8 @@ def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection,
     done, _ = (connection.default_channel.basic_get("a") for _ in range(2))
     copy = copy_of(d := connection.transport.site.open())
     if loss == "unnoticed":
-        end, flush = EndLeases([*copy.leases._held]), done.channel._prefetcher._send
+        end = EndLeases([*copy.leases._held])
+        flush = done.channel._prefetcher._send
         copy.call(
             lambda: (copy.leases.submit_until_applied(end), done.ack(), flush(), copy.leases.elapse(600))
         ).result()
@@ -275,7 +281,8 @@ def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
     monkeypatch.setattr(opened, "GRACE", 0.001)
     with Connection(url) as connection:
         send(connection, "a", 1)
-        message, old = Receiver(connection, "a").next(), connection.transport.site.open()
+        message = Receiver(connection, "a").next()
+        old = connection.transport.site.open()
         ReplidictCache(url.replace("ttl=600", "copy=true")).set("key", 1)
         first = set(opened._replaced)
         wait_until(lambda: not first & set(opened._replaced), "the old dict's time is over")
@@ -372,7 +379,8 @@ def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, conne
 @pytest.mark.parametrize("backend", [None, "rpc://"])
 def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
     """With the default timeout, `delay()` thus ends within 25 seconds of an outage. The waits are simulated."""
-    app, waits = app_for(url, result_backend=backend), []
+    app = app_for(url, result_backend=backend)
+    waits = []
     app.send_task("note")
 
     def time_out(self, *_, **__):
@@ -391,8 +399,12 @@ def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
 @pytest.mark.parametrize("error", [NotCommitted, OutcomeUnknown])
 def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch, backend, error):
     """Otherwise the waits of threads that queue up for Celery's connections would add up."""
-    app, clock = app_for(url, result_backend=backend, task_publish_retry=False, broker_connection_timeout=0.01), Mock()
-    is_waiting, has_ended, put, barrier = threading.Event(), threading.Event(), JobQueue.put, ReplicatedDict.barrier
+    app = app_for(url, result_backend=backend, task_publish_retry=False, broker_connection_timeout=0.01)
+    clock = Mock()
+    is_waiting = threading.Event()
+    has_ended = threading.Event()
+    put = JobQueue.put
+    barrier = ReplicatedDict.barrier
 
     def time_out(*_, **__):
         clock.monotonic.return_value += 60

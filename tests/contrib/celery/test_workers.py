@@ -22,7 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reas
 
 
 def run_a_bit_of_everything(shop):
-    note, total = shop.note, shop.total
+    note = shop.note
+    total = shop.total
     inner = chord([note.si(1), note.si(2)], total.s())
     results = [
         chord([inner, note.si(3) | group(total.s(), total.s())], total.s()).delay(),
@@ -54,7 +55,8 @@ def test_workers_of_two_releases_work_together(token_url, tmp_path):
     (old := tmp_path / "old").mkdir()
     (old / "replidict").symlink_to(sources(PREVIOUS) / "replidict")
     with shop_at(tmp_path, token_url, task_acks_late=True, worker_prefetch_multiplier=1) as shop:
-        note, total = shop.note, shop.total
+        note = shop.note
+        total = shop.total
         for name, path in (("old", [old]), ("new", [])):
             shop.worker(name, "-c1", f"-Qcelery,{name}", "--without-mingle", path=path)
         assert shop.app.send_task("package", queue="old").get(TIMEOUT) == str(old / "replidict")
@@ -90,10 +92,12 @@ def test_one_machine_needs_no_server(tmp_path):
 def test_control_and_costs(node, url, tmp_path):
     """Purging, priorities, expiry, revoking, new queues and results that are too large, and a lone task's entries."""
     with shop_at(tmp_path, url) as shop:
-        note, control = shop.note, shop.app.control
+        note = shop.note
+        control = shop.app.control
         note.delay("purged")
         assert control.purge() == 1
-        expired, revoked = note.apply_async(["expired"], expires=0.001), note.apply_async(["revoked"], queue="other")
+        expired = note.apply_async(["expired"], expires=0.001)
+        revoked = note.apply_async(["revoked"], queue="other")
         results = [note.apply_async([priority], priority=priority) for priority in (5, 9, 0)]
         shop.worker("a", "-c1")
         assert [each.get(TIMEOUT) for each in results] == [5, 9, 0]

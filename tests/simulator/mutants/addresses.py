@@ -87,7 +87,8 @@ def connections_by_address() -> Replacements:
     def identity_refusal(self, address, node_id):
         refuse(self, address, node_id)
 
-    original, refuse = Addresses.name_of, Engine.identity_refusal
+    original = Addresses.name_of
+    refuse = Engine.identity_refusal
     yield Addresses, "name_of", name_of
     yield Engine, "identity_refusal", identity_refusal
 

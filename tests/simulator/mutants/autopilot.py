@@ -164,7 +164,8 @@ def only_a_leader_repairs() -> Replacements:
     """A voter that has lost its majority makes itself the leader, to give votes to the standbys."""
 
     def tick(self: Autopilot) -> None:
-        state, elections = self._state, self._state.listener.engine.elections
+        state = self._state
+        elections = self._state.listener.engine.elections
         if state.address in state.members.voters and state.members.standbys and not self._sees_majority():
             elections._lead()
         original(self)

@@ -68,7 +68,8 @@ def no_writes_before_the_comparison() -> Replacements:
     """A lagging node passes on the writes of a process whose copy is from another log."""
 
     def pass_on(self, process):
-        term_id, process.term_id = process.term_id, None
+        term_id = process.term_id
+        process.term_id = None
         original(self, process)
         process.term_id = term_id
 

@@ -49,7 +49,8 @@ def believe_a_majority_only() -> Replacements:
     """A node that differs from the leader stops, even if the leader is the one that is wrong."""
 
     def reached(self: DigestComparison) -> None:
-        index, leader = self._state.last_applied, self._state.leader
+        index = self._state.last_applied
+        leader = self._state.leader
         original(self)
         if self.differing and leader is not None:
             digests = self._comparisons[index].digests

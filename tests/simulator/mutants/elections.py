@@ -256,7 +256,8 @@ def fresh_when_applied() -> Replacements:
 
     def note_time(self: read_index.ReadIndex) -> None:
         state = self._state
-        applied, state.last_applied = state.last_applied, 1 << 60
+        applied = state.last_applied
+        state.last_applied = 1 << 60
         try:
             original(self)
         finally:

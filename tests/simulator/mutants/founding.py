@@ -54,7 +54,8 @@ def a_failed_lookup_is_no_answer() -> Replacements:
 @mutant
 def ask_what_the_others_know() -> Replacements:
     "Rule 1. A proposer overlooks a cluster that only another founder lists."
-    known_to, may_promise = founding.addresses_known_to, founding.may_promise
+    known_to = founding.addresses_known_to
+    may_promise = founding.may_promise
 
     def own_list(answers):
         own, *others = answers
@@ -134,7 +135,8 @@ def founders_follow_the_proposer() -> Replacements:
 @mutant
 def founders_are_named_by_id() -> Replacements:
     "Rule 4. A node that has lost its disk, or shares an address, is taken for the founder that had its address."
-    may_promise, founded = founding.may_promise, Newcomer._founded
+    may_promise = founding.may_promise
+    founded = Newcomer._founded
 
     def by_address(self, reports):
         node_id = self._node_id

@@ -15,7 +15,8 @@ def value_and_row_in_one_transaction() -> Replacements:
     """A log entry and its large value are committed separately, so a crash in between loses the value."""
 
     def cut(self: LargeValues, rows: list[LogRow]) -> list[LogRow]:
-        left, db = original(self, rows), self._db
+        left = original(self, rows)
+        db = self._db
         first = (ids(rows[0][0])[0],)
         found = db.execute("SELECT * FROM large_value WHERE id >= ?", first).fetchall() if self.waiting else []
         if not found:

@@ -18,7 +18,8 @@ def wait_for_learners() -> Replacements:
     """The level is raised before a learner has reported that it knows it."""
 
     def raise_level(self: feature_level.FeatureLevel) -> None:
-        peers, voters = self._engine.peers, self._engine.state.members.voters
+        peers = self._engine.peers
+        voters = self._engine.state.members.voters
         self._engine.peers = {address: peer for address, peer in peers.items() if address in voters}
         try:
             original(self)

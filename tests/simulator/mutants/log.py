@@ -200,7 +200,8 @@ def state_and_index_in_one_transaction() -> Replacements:
         original_init(self, *arguments, **options)
         self._applied_before = self.applied  # type: ignore[attr-defined]
 
-    original, original_init = store.Store._move_on, store.Store.__init__
+    original = store.Store._move_on
+    original_init = store.Store.__init__
     yield store.Store, "_move_on", move_on
     yield store.Store, "__init__", init
 

@@ -55,7 +55,8 @@ def in_force_when_appended() -> Replacements:
         self.current = self._known[0]
         return members
 
-    original_note, original_applied = raft_state.Configurations.note, raft_state.Configurations.applied
+    original_note = raft_state.Configurations.note
+    original_applied = raft_state.Configurations.applied
     yield raft_state.Configurations, "note", note
     yield raft_state.Configurations, "applied", applied
 
@@ -140,7 +141,8 @@ def hand_over_before_leaving() -> Replacements:
     """A leader that has removed itself goes on leading the cluster."""
 
     def removed(self: reconfiguration.Reconfiguration, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
-        members, address = self._state.members, change.address
+        members = self._state.members
+        address = change.address
         if address != self._state.address or members.voters == {address}:
             return original(self, change)
         return replace(members, voters=members.voters - {address})

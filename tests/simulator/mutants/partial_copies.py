@@ -61,7 +61,8 @@ def report_only_ones_own_token() -> Replacements:
     """A node tells a waiting process of the holder's token, and both believe that they hold the lock."""
 
     def of_the_holder(machine, request, lock_name):
-        standing, lock = standing_in(machine, request, lock_name), machine.coordination.locks.by_name.get(lock_name)
+        standing = standing_in(machine, request, lock_name)
+        lock = machine.coordination.locks.by_name.get(lock_name)
         return replace(standing, token=next(iter(lock.holders.values())).token) if standing.waits else standing
 
     yield effect_feed, "standing_in", of_the_holder
@@ -159,7 +160,8 @@ def no_updates_from_a_node_that_is_behind() -> Replacements:
     def can_feed(self, process):
         return self._node.is_readable if isinstance(process.feed, EffectFeed) else original_can_feed(self, process)
 
-    original, original_can_feed = PartialCopy._apply_update, CopyFeed._can_feed
+    original = PartialCopy._apply_update
+    original_can_feed = CopyFeed._can_feed
     yield PartialCopy, "_apply_update", apply_update
     yield CopyFeed, "_can_feed", can_feed
 

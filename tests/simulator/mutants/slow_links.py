@@ -107,7 +107,8 @@ def an_upload_is_no_silence() -> Replacements:
 
     def observe(self, *arguments):
         original(self, *arguments)
-        self.is_uploading, self.uploaded_at = False, -inf
+        self.is_uploading = False
+        self.uploaded_at = -inf
 
     original = Overdue.observe
     yield Overdue, "observe", observe

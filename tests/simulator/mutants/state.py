@@ -110,7 +110,8 @@ def tags_that_keep_their_meaning() -> Replacements:
         original_load(self, *arguments, **options)
         self.__dict__["restarted"] = self.applied_index > 0
 
-    original, original_load = StateMachine._perform, StateMachine.load
+    original = StateMachine._perform
+    original_load = StateMachine.load
     yield StateMachine, "_perform", perform
     yield StateMachine, "load", load
 
@@ -128,7 +129,8 @@ def nothing_but_the_log_decides() -> Replacements:
         original_load(self, *arguments, **options)
         self.revision += self.applied_index > 0
 
-    original, original_load = StateMachine.store, StateMachine.load
+    original = StateMachine.store
+    original_load = StateMachine.load
     yield StateMachine, "store", store_item
     yield StateMachine, "load", load
 
@@ -179,7 +181,8 @@ def answer_when_applied_here() -> Replacements:
             if not wire._destroyed:
                 original(other, outcome)
 
-    original, original_init = proposals.Proposals.on_outcome, proposals.Proposals.__init__
+    original = proposals.Proposals.on_outcome
+    original_init = proposals.Proposals.__init__
     yield proposals.Proposals, "on_outcome", on_outcome
     yield proposals.Proposals, "__init__", init
 
