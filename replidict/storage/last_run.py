@@ -50,7 +50,7 @@ class _RunRecord(msgspec.Struct):
     """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
     leases: list[tuple[int, int]] = []
     """The start and the end of each range from which a process has taken its lease ids."""
-    programs_wait: tuple[int, float] | None = None
+    wait_for_programs: tuple[int, float] | None = None
     """The highest feature level that only the wait for old programs holds back, and when that began on the boot clock.
     The wait is void if an earlier release has run since. So each release needs a new name for this field."""
 
@@ -73,7 +73,7 @@ class LastRun:
                 run.offset = last.offset
             if last.directory == run.directory:
                 run.leases = last.leases
-                run.programs_wait = last.programs_wait
+                run.wait_for_programs = last.wait_for_programs
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
@@ -111,12 +111,12 @@ class LastRun:
 
     def wait_began(self, level: int) -> float | None:
         """Return when the wait for programs that don't support this level began, or None if that is unknown."""
-        wait = self._run.programs_wait
+        wait = self._run.wait_for_programs
         return wait[1] if wait is not None and wait[0] >= level else None
 
     def note_wait(self, level: int, began: float | None) -> None:
         """Record when the wait for programs that don't support this level began, or None while the node serves one."""
-        self._run.programs_wait = None if began is None else (level, began)
+        self._run.wait_for_programs = None if began is None else (level, began)
         self._write()
 
     def _read(self) -> _RunRecord | None:

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from replidict.version import EARLIER_LEVELS, OLDEST
+from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
 from tests.support.tar_files import extract
 
 COMMITS = {
@@ -23,10 +23,13 @@ COMMITS = {
     "0.4.0": "28706f42c97446c8ba3baaecac1937fe4eed8ffb",
     "0.5.0": "70c87fb341f7ff9ce6305d67f11daa365a5c46b6",
     "0.6.0": "a6ddc6bfc60dd98aa01183d33c1339d81095d2c5",
+    "0.7.0": "45445fc666e2ced271f4ca2478e7c25ba9435742",
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""
 PREVIOUS = PEERS[-1]
+LOWER = [release for release in PEERS if EARLIER_LEVELS[release] < LEVEL][-1]
+"""The latest release with a lower feature level than this one."""
 ROOT = Path(__file__).parents[2]
 PARTS = ["replidict", "tests", "docs", "README.md"]
 

@@ -29,7 +29,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import survivors
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
 from tests.compat import old_release
-from tests.compat.old_release import PREVIOUS
+from tests.compat.old_release import LOWER
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
@@ -62,7 +62,7 @@ class Nodes:
         self.made.append(node)
         return node
 
-    def cluster(self, addresses: list[str], release: str = PREVIOUS) -> list[Process]:
+    def cluster(self, addresses: list[str], release: str = LOWER) -> list[Process]:
         """Start a cluster of an earlier release, and wait until it has that release's feature level."""
         nodes = [self.new(release, each, [other for other in addresses if other != each]) for each in addresses]
         start_all(nodes)
@@ -156,7 +156,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
             old = order[number + 1 :]
             for new in order[: number + 1] if old else []:
                 text = refused(new)
-                assert any(f"{each.address} runs replidict {PREVIOUS}" in text for each in old), text
+                assert any(f"{each.address} runs replidict {LOWER}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
         wait_until_raised(*nodes)
         for node in nodes:
@@ -193,7 +193,7 @@ def old_program_command(*arguments: object) -> list[str]:
 
 
 @contextmanager
-def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callable[[str], str]]:
+def old_program(*arguments: object, release: str = LOWER) -> Iterator[Callable[[str], str]]:
     """Run a program of an earlier release. Yields a function that has it evaluate an expression with its dict `d`."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(release), **pipes) as process:
@@ -233,7 +233,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
                 running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
             ]
             connected["k"] = attached["k"] = 0
-            assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
+            assert_waits_for(f"runs replidict {LOWER}: upgrade")
             for number, node in enumerate(nodes):
                 upgrade(node, kill=number == 1)
                 totals = [int(evaluate("d.increment('k')")) for evaluate in old]
@@ -242,7 +242,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             wait_until(
                 lambda: "waits until" not in str(nodes[2].status()["level_waits_for"]), "only programs hold it", 60
             )
-            assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
+            assert_waits_for(rf"serves programs that run replidict {LOWER} \(.*a process on ")
             assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
             for evaluate in old:
                 answer = evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())")
@@ -250,10 +250,10 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
         assert_waits_for("waits until it has run for 15 s without a program")
         wait_until(lambda: connected.status().feature_level == attached.status().feature_level == LEVEL, "raised", 60)
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
-    tree = old_release.sources(PREVIOUS)
+    tree = old_release.sources(LOWER)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
-        assert re.search(f"this program has release {PREVIOUS} of replidict.*upgrade it", late.stderr.decode()), late
+        assert re.search(f"this program has release {LOWER} of replidict.*upgrade it", late.stderr.decode()), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
@@ -441,7 +441,9 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
             roll(ROOT, old, new, max_feature_level=level)
         for node in nodes:
             new()
-            assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
+            assert node.status()["feature_level"] == level
+            if level < LEVEL:
+                assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
         with writers(previous, "after", addresses, counts) as old:
             roll(previous, old, new)
             roll(ROOT, old, new)
@@ -552,11 +554,9 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     for node in nodes:
         upgrade(node, kill=False)
     wait_until_raised(nodes[0])
-    newcomer = make.new(PREVIOUS, own_addresses(1)[0])
+    newcomer = make.new(LOWER, own_addresses(1)[0])
     newcomer.join(str(nodes[0].address))
-    with pytest.raises(
-        Refused, match=f"{newcomer.address} runs replidict {PREVIOUS}.*level {LEVEL}: upgrade replidict"
-    ):
+    with pytest.raises(Refused, match=f"{newcomer.address} runs replidict {LOWER}.*level {LEVEL}: upgrade replidict"):
         newcomer.start()
     newcomer.tree = ROOT
     start_all([newcomer])
@@ -569,7 +569,7 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     before all nodes are upgraded."""
     nodes = make.cluster(own_addresses(2))
     upgrade(nodes[1], kill=False)
-    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, PREVIOUS)]
+    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, LOWER)]
     for joiner, member in zip(joiners, nodes, strict=True):
         joiner.join(str(member.address))
         start_all([joiner])
@@ -577,9 +577,9 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     nodes[0].do("set", "k", 1)
     assert equal_copies(everybody) == {"k": 1}
     upgrade(nodes[0], kill=False)
-    assert f"{joiners[1].address} runs replidict {PREVIOUS}" in refused(nodes[0])
+    assert f"{joiners[1].address} runs replidict {LOWER}" in refused(nodes[0])
     new = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
-    new[str(joiners[1].address)] = PREVIOUS
+    new[str(joiners[1].address)] = LOWER
     wait_until(lambda: releases(nodes[0]) == new, "the leader has met everybody")
     upgrade(joiners[1], kill=True)
     wait_until_raised(*everybody)

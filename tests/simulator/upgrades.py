@@ -28,7 +28,7 @@ ADDED = cmd.SetDefault
 """The operation that counts as new in the current level (rule 4)."""
 
 
-OLDER = [Release(level, version) for version, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
+OLDER = [Release(level, version) for version, level in EARLIER_LEVELS.items() if OLDEST.level <= level < LEVEL]
 
 
 def _can_read(release: Release, machine: Machine) -> bool:
