@@ -26,10 +26,13 @@ STRUCTURE := tests/test_architecture.py
 CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
 	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
-.PHONY: demo test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean
+.PHONY: demo bench test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean
 
 demo: $(VENV)/.package
 	$(BIN)/python -m examples.demo
+
+bench: $(VENV)/.package
+	$(BIN)/python -m benchmarks latency
 
 test-quick: $(VENV)/.smoke
 	$(PYTEST) --numprocesses=3 $(BY_FILE) -m "not slow" $(CORE)
@@ -92,6 +95,8 @@ lock:
 		--no-annotate --custom-compile-command 'make lock' --output-file $(LOCK)
 
 $(VENV)/.package: pyproject.toml $(LOCK)
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
+		{ echo 'This needs Python 3.11 or newer. Name one, as in: make $(MAKECMDGOALS) PYTHON=python3.13' >&2; false; }
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) pip
 	$(INSTALL) --editable .

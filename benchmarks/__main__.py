@@ -12,26 +12,36 @@ from pathlib import Path
 from time import perf_counter
 from typing import NoReturn
 
-from benchmarks import page
-from benchmarks.machine import describe
-from benchmarks.picture import FORMATS, draw
-from benchmarks.picture import missing as no_picture
-from benchmarks.report import plain
-from benchmarks.results import Caveat, Result, Row, Saved, load, medians, save
-from benchmarks.settings import PEERS, Settings, present_peers
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import ROOT
+from benchmarks.harness.settings import PEERS, Settings, present_peers
+from benchmarks.reports import page
+from benchmarks.reports.machine import describe, file_system, heading
+from benchmarks.reports.picture import FORMATS, draw
+from benchmarks.reports.picture import missing as no_picture
+from benchmarks.reports.progress import Progress
+from benchmarks.reports.results import Caveat, Result, Row, Saved, Step, load, medians, save
+from benchmarks.reports.terminal import labels_of
 from benchmarks.suite import BENCHMARKS
-from benchmarks.suite.benchmark import Benchmark
+
+DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency`, which takes under 30 seconds."
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     names = [each.name for each in BENCHMARKS]
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description="What replidict costs, beside its peers.")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=DESCRIPTION)
     parser.add_argument("names", nargs="*", metavar="name", help=f"some of: {', '.join(names)}")
-    parser.add_argument("--list", action="store_true", help="say what there is, and stop")
+    parser.add_argument("--all", action="store_true", help="run the long suite, which takes about an hour")
+    parser.add_argument("--list", action="store_true", help="say what each benchmark measures, and stop")
     parser.add_argument("--quick", action="store_true", help="a short smoke run, whose figures mean little")
-    parser.add_argument("--runs", type=int, default=None, help="rounds to take the medians of (default 3; quick: 1)")
+    parser.add_argument("--runs", type=int, default=None, help="rounds of a long benchmark (default 3; quick: 1)")
     parser.add_argument(
-        "--publish", action="store_true", help="update the saved results and docs/reference/benchmarks.md"
+        "--publish",
+        action="store_true",
+        help="run the long suite, or the named benchmarks, "
+        "and update the saved results and docs/reference/benchmarks.md",
     )
     parser.add_argument("--render", action="store_true", help="measure nothing: use the saved results")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the figures; other benchmarks in FILE are kept")
@@ -39,12 +49,14 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         "--markdown", type=Path, metavar="FILE", help="write docs/reference/benchmarks.md with these figures"
     )
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the writes (.svg or .png; needs matplotlib)")
-    parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a peer")
+    parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a compared system")
     parser.add_argument("--directory", type=Path, help="where the nodes keep their files (default: a temporary one)")
     found = parser.parse_args(argv)
     for name in found.names:
         if name not in names:
             parser.error(f"no benchmark is called {name!r}: try --list")
+    if found.all and found.names:
+        parser.error("give either names or --all")
     if found.runs is not None and found.runs < 1:
         parser.error("--runs must be at least 1")
     if found.publish:
@@ -53,33 +65,55 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         found.json = page.RESULTS
         found.markdown = page.PAGE
         found.picture = page.PICTURE
-    if found.render and (found.names or not (found.json and found.json.is_file())):
-        parser.error("--render takes no names, and needs --publish or the --json of an earlier run")
+    if found.render and (found.names or found.all or not (found.json and found.json.is_file())):
+        parser.error("--render takes neither names nor --all, and needs --publish or the --json of an earlier run")
     for name in ("json", "markdown", "picture"):
         file: Path | None = getattr(found, name)
         if file is not None and (file.is_dir() or not file.parent.is_dir()):
-            parser.error(f"--{name} {file}: must be a file in a directory that there is")
+            parser.error(f"--{name} {file}: must be a file in an existing directory")
     if found.picture and found.picture.suffix not in FORMATS:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
     if found.directory and not found.directory.is_dir():
         parser.error(f"--directory {found.directory}: there is no such directory")
+    if found.directory and not os.access(found.directory, os.W_OK):
+        parser.error(f"--directory {found.directory}: choose a directory that you can write to")
     return found
 
 
-def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
+def chosen_by(options: argparse.Namespace) -> list[Benchmark]:
+    if not options.names and (options.all or options.publish):
+        return [each for each in BENCHMARKS if each.published]
+    names = options.names or ["latency"]
+    return [each for each in BENCHMARKS if each.name in names]
+
+
+def default_directory() -> Path:
+    """Return the temporary directory, or the repository's if that one is in memory, where syncing costs nothing."""
+    temporary = Path(tempfile.gettempdir())
+    return ROOT if file_system(temporary) == "tmpfs" and os.access(ROOT, os.W_OK) else temporary
+
+
+def run(benchmark: Benchmark, settings: Settings, runs: int, progress: Progress, label: str) -> Result:
     """Run all rounds of one benchmark. An error is recorded in the result, so that the other benchmarks still run."""
     result = Result(benchmark.name, benchmark.title, benchmark.compare, benchmark.against)
     rows: list[Row] = []
     start = perf_counter()
     try:
-        for _ in range(runs):
+        for number in range(1, runs + 1):
+            step = f"{label}, round {number} of {runs}" if runs > 1 else label
+            progress.show(f"{step}: starting")
             for each in benchmark.measure(settings):
-                if isinstance(each, Row):
+                if isinstance(each, Step):
+                    step = f"{label}, {each.text}"
+                elif isinstance(each, Row):
                     rows.append(each)
+                    progress.show(f"{step}: {', '.join(labels_of(each))}")
                 elif each.text not in (remarks := result.caveats if isinstance(each, Caveat) else result.notes):
                     remarks.append(each.text)
     except Exception as error:  # noqa: BLE001 -- shown in the report and by the exit status
         result.failed = f"{type(error).__name__}: {error}"
+    finally:
+        progress.clear()
     result.rows, result.runs = medians(rows)
     result.seconds = perf_counter() - start
     return result
@@ -87,6 +121,8 @@ def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
 
 def stop(number: int, _frame: object) -> NoReturn:
     """Raise `SystemExit`, so that all processes are killed and all directories removed."""
+    for each in STOP_SIGNALS:
+        signal.signal(each, signal.SIG_IGN)  # a second Ctrl-C must not interrupt that
     raise SystemExit(128 + number)
 
 
@@ -100,21 +136,23 @@ def write(options: argparse.Namespace, saved: Saved) -> None:
 
 def measure(options: argparse.Namespace, saved: Saved) -> bool:
     """Run the chosen benchmarks, and replace their results in `saved`. Returns whether all of them succeeded."""
-    peers, left_out = present_peers(options.without)
-    chosen = [each for each in BENCHMARKS if (each.name in options.names if options.names else each.by_default)]
-    with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=options.directory) as directory:
+    chosen = chosen_by(options)
+    peers, left_out = present_peers(options.without) if any(each.compared for each in chosen) else ((), [])
+    if options.publish:
+        for name in saved.keys() - {each.name for each in BENCHMARKS}:
+            del saved[name]  # the benchmark is gone, so its figures would never be renewed
+    parent = (options.directory or default_directory()).resolve()
+    progress = Progress()
+    with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=parent) as directory:
         settings = Settings(Path(directory), options.quick, peers)
         about = {**describe(Path(directory), peers), "quick": options.quick, "left out": left_out}
-        print(f"{about['processor']}, {about['cpus']} CPUs, files on {about['file system']}; {about['versions']}")
-        for line in left_out:
-            print(line)
-        if about["file system"] == "tmpfs":
-            print("the files are in memory, where syncing costs nothing: choose another place by --directory")
-        for benchmark in chosen:
+        print(heading(about, parent), flush=True)
+        for number, benchmark in enumerate(chosen, 1):
             runs = (options.runs or (1 if options.quick else 3)) if benchmark.repeated else 1
-            result = run(benchmark, settings, runs)
+            label = f"{benchmark.name} ({number} of {len(chosen)})" if len(chosen) > 1 else benchmark.name
+            result = run(benchmark, settings, runs, progress, label)
             result.about = {**about, "runs": runs}
-            print("\n" + plain(result), flush=True)
+            print("\n" + benchmark.report(result), flush=True)
             saved[result.name] = result.as_json()
             write(options, saved)
     return not any(saved[each.name]["failed"] for each in chosen)
@@ -124,9 +162,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = arguments(argv)
     if options.list:
         for each in BENCHMARKS:
-            print(f"{each.name:14}{each.title}{'' if each.by_default else ' (only by name)'}")
+            print(f"{each.name:14}{each.title}{'' if each.published else ' (not in --all)'}")
         return 0
-    for reason in (signal.SIGTERM, signal.SIGHUP):
+    for reason in STOP_SIGNALS:
         signal.signal(reason, stop)
     if options.picture and (undrawable := no_picture()):
         print(undrawable)

@@ -30,9 +30,10 @@ from typing import Any
 
 from celery import Celery, chord
 
-from benchmarks.page import PAGE
-from benchmarks.processes import ROOT, Failed, Program, cpu_seconds, wait_until
-from benchmarks.systems import cluster
+from benchmarks.harness.clusters import cluster
+from benchmarks.harness.processes import ROOT, Failed, Program, cpu_seconds, wait_until
+from benchmarks.reports.page import PAGE
+from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict, __version__
 from replidict.contrib.opened import close_all
 from replidict.testing.cluster import free_addresses
@@ -269,7 +270,14 @@ def main() -> None:
     entrants = [(ROOT, system) for system in arguments.systems]
     if arguments.earlier:
         entrants.insert(1, (arguments.earlier, "replidict"))
-    rounds = [[measure_with(*each, arguments.directory) for each in entrants] for _ in range(arguments.rounds)]
+    progress = Progress()
+    rounds: list[list[tuple[str, Figures]]] = []
+    for number in range(1, arguments.rounds + 1):
+        rounds.append([])
+        for checkout, system in entrants:
+            progress.show(f"round {number} of {arguments.rounds}: measuring {system}")
+            rounds[-1].append(measure_with(checkout, system, arguments.directory))
+    progress.clear()
     headings = [heading for heading, _ in rounds[0]]
     columns = [[figures for _, figures in column] for column in zip(*rounds, strict=True)]
     print(table(max((column[0] for column in columns), key=len), headings, columns))

@@ -15,8 +15,9 @@ import random
 import tempfile
 from pathlib import Path
 
-from benchmarks.processes import ROOT
-from benchmarks.systems import cluster
+from benchmarks.harness.clusters import cluster
+from benchmarks.harness.processes import ROOT
+from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict
 from replidict.api.internals import core_of
 from replidict.node.backups import EVERY
@@ -31,7 +32,7 @@ def written(pid: int) -> list[int]:
     return [int(counters[name]) for name in ("wchar", "write_bytes")]
 
 
-def whole_day(count: int, size: int) -> None:
+def whole_day(count: int, size: int, progress: Progress) -> None:
     """Instead of waiting for half an hour, this makes the snapshots that much older."""
     with tempfile.TemporaryDirectory() as directory:
         with ReplicatedDict[str, bytes](directory, timeout=60) as d:
@@ -47,16 +48,20 @@ def whole_day(count: int, size: int) -> None:
             for second in range(1, DAY + 1):
                 d[f"key-{random.randrange(count)}"] = os.urandom(size)
                 if second % EVERY == 0:
+                    progress.show(f"{count:,} values: {second:,} of {DAY:,} writes")
                     for file in Path(directory).glob("snapshots/*"):
                         os.utime(file, (earlier := file.stat().st_mtime - EVERY, earlier))
                     automatic._take_or_put_off()
                     snapshots.add(automatic.files[-1].name)
         low, high = ((last - first) / 1e9 for first, last in zip(before, written(os.getpid()), strict=True))
+    progress.clear()
     print(f"{count:,} values of {size:,} bytes: {low:.1f} to {high:.1f} GB a day, {len(snapshots) - 1} snapshots")
 
 
 def main() -> None:
+    progress = Progress()
     for count in 10, 10_000:
+        progress.show(f"writing to {count:,} keys")
         keys = [f"key-{number}" for number in range(count)]
         with (
             cluster(ROOT, "replidict") as nodes,
@@ -67,9 +72,10 @@ def main() -> None:
             for _ in range(WRITES):
                 d[random.choice(keys)] = os.urandom(100)
             low, high = ((last - first) * DAY / WRITES / 1e9 for first, last in zip(before, written(pid), strict=True))
+            progress.clear()
             print(f"writes to {count:,} keys: {low:.1f} to {high:.1f} GB a day", flush=True)
-    whole_day(800_000, 100)
-    whole_day(100_000, 1000)
+    whole_day(800_000, 100, progress)
+    whole_day(100_000, 1000, progress)
 
 
 if __name__ == "__main__":

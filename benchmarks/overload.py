@@ -26,9 +26,10 @@ from statistics import fmean
 from time import monotonic, sleep
 from typing import Any
 
-from benchmarks import etcd
-from benchmarks.processes import ROOT
-from benchmarks.systems import Cluster, EtcdMember, cluster
+from benchmarks.harness.clusters import Cluster, EtcdMember, cluster
+from benchmarks.harness.processes import ROOT
+from benchmarks.reports.progress import Progress
+from benchmarks.systems import etcd
 from replidict import LockLost, NotCommitted, ReplicatedDict
 
 WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd"}
@@ -208,12 +209,17 @@ def main() -> None:
     arguments = parser.parse_args()
     print("| Writer | Load | Offered/s | Confirmed/s | Unknown | Quiet writes | Lock | Elections | Next write |")
     print("|---" * 9 + "|")
+    progress = Progress()
     for way in arguments.ways:
         if way == "etcd" and (why := etcd.missing()):
             print(why)
             continue
+        progress.show(f"measuring {WAYS[way]}")
         for row in measure(way, arguments.factors, arguments.directory):
+            progress.clear()
             print("|", " | ".join(row), "|", flush=True)
+            progress.show(f"measuring {WAYS[way]}")
+        progress.clear()
 
 
 if __name__ == "__main__":

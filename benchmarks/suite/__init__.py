@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
 
 NAMES = (
-    "writes reads failover busy flask connect copies sessions restart snapshot catchup large share transactions "
-    "futures aio locks watch prefixes values bulk anatomy durability history modes idle floors absence join shrink five"
-    " usage quotas costs"
+    "latency writes reads failover busy copies sessions restart large transactions locks watch prefixes values bulk "
+    "durability idle usage quotas costs"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())

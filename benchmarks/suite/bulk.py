@@ -5,15 +5,15 @@ Keys have 12 characters, and values 10 bytes. Each call is one transaction in et
 
 from __future__ import annotations
 
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
 
 
 def measure(settings: Settings) -> Measured:
     keys = settings.pick(200_000, 5_000)
-    for system in settings.with_peers("etcd", "stock"):
-        # etcd and stock get fewer entries, to save time.
+    for system in settings.with_peers("etcd", "PySyncObj"):
+        # etcd and PySyncObj get fewer entries, to save time.
         count = keys if system == "replidict" else keys // 5
         for piece, threads in settings.pick(((1_000, 1), (10_000, 4)), ((1_000, 1),)):
             with settings.cluster(system) as cluster:
@@ -28,5 +28,5 @@ BENCHMARK = Benchmark(
     "Bulk load by update(), on the leader of three nodes",
     measure,
     compare=("entries per s",),
-    against=("etcd", "stock"),
+    against=("etcd", "PySyncObj"),
 )

@@ -17,10 +17,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import product
 
-from benchmarks.processes import Child
-from benchmarks.results import Caveat, Row
-from benchmarks.settings import Measured, Settings, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import Child
+from benchmarks.harness.settings import Measured, Settings, latency
+from benchmarks.reports.results import Caveat, Row
 
 WARM_UP = 0.5
 """How long threads compute before calls are timed, in seconds."""

@@ -10,14 +10,13 @@ import signal
 from contextlib import ExitStack
 from typing import Any
 
-from benchmarks.processes import Child, cpu_seconds
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, complaints, in_microseconds, latency
-from benchmarks.suite.benchmark import Benchmark
-from benchmarks.suite.connect import address_of, connected
-from benchmarks.systems import Cluster, Member
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.clusters import Cluster, Member, address_of, connected
+from benchmarks.harness.processes import Child, cpu_seconds
+from benchmarks.harness.settings import Measured, Settings, complaints, in_microseconds, latency
+from benchmarks.reports.results import Note, Row
 
-FULL = "full copy"
+FULL = "replidict, full copy"
 PART = "replidict, one prefix"
 NONE = "replidict, no copy"
 COPIES: dict[str, Any] = {FULL: True, PART: "key-00000", NONE: False}
@@ -62,7 +61,11 @@ def idle(settings: Settings, cluster: Cluster) -> Measured:
         before = {name: client.call("cpu_seconds") for name, client in clients.items()}
         writes = leader.call("writes", threads=1, seconds=settings.pick(3.0, 0.3))["count"]
         for name, client in clients.items():
-            yield Row(name, {"case": "idle"}, {"CPU us": (client.call("cpu_seconds") - before[name]) / writes * 1e6})
+            yield Row(
+                name,
+                {"case": "idle while other keys are written"},
+                {"CPU us": (client.call("cpu_seconds") - before[name]) / writes * 1e6},
+            )
 
 
 def crowded(settings: Settings, cluster: Cluster) -> Measured:
@@ -88,7 +91,7 @@ def connecting(node: Member, case: str) -> Measured:
         for time in range(times):
             with connected(address, copy=COPIES[name]) as client:
                 status = client.call("status")
-            figures = {"connect ms": status["opened_in"] * 1e3, "MiB": status["rss"] / 2**20}
+            figures = {"connect ms": status["opened_in"] * 1e3, "memory MiB": status["rss"] / 2**20}
             yield Row(name, {"case": case}, figures)
             if name == PART and not time:
                 yield Row(name, {"case": f"{case}, for the first time"}, figures)
@@ -102,15 +105,19 @@ def scanning(cluster: Cluster) -> Measured:
         longest = 0.0
         while not scan.done():
             longest = max(longest, leader.call("writes", threads=1, seconds=0.2)["max ms"])
-        yield Row(NONE, {"case": "scan"}, {"scan s": scan.result(), "max ms": longest})
+        yield Row(NONE, {"case": "write during a scan"}, {"scan s": scan.result(), "max ms": longest})
         before = leader.call("status")["rss"]
         client.submit("scan_seconds")
         longest = leader.call("writes", threads=1, seconds=scan.result() / 4)["max ms"]
         client.signal(signal.SIGSTOP)
         longest = max(longest, leader.call("writes", threads=1, seconds=3.0)["max ms"])
         grown = (leader.call("status")["rss"] - before) / 2**20
-        yield Row(NONE, {"case": "suspended scan"}, {"max ms": longest, "MiB": grown})
-    yield Row(NONE, {"case": "no scan"}, {"max ms": leader.call("writes", threads=1, seconds=scan.result())["max ms"]})
+        yield Row(NONE, {"case": "write during a suspended scan"}, {"max ms": longest, "memory MiB": grown})
+    yield Row(
+        NONE,
+        {"case": "write without a scan"},
+        {"max ms": leader.call("writes", threads=1, seconds=scan.result())["max ms"]},
+    )
 
 
 def load(cluster: Cluster, first: int, keys: int) -> None:
@@ -138,13 +145,13 @@ def measure(settings: Settings) -> Measured:
         yield from scanning(cluster)
     yield Note("idle: CPU us is the time that the client's process uses, for each write of another key")
     yield Note("beside clients: CPU us is the time of the leader for each write")
-    yield Note("suspended scan: MiB is by how much the leader's memory has grown")
+    yield Note("suspended scan: memory MiB is by how much the leader's memory has grown")
 
 
 BENCHMARK = Benchmark(
     "copies",
     "Connected programs with a full copy, a partial one and none, three nodes",
     measure,
-    compare=("read us", "p50 us", "CPU us", "connect ms", "MiB"),
+    compare=("read us", "p50 us", "CPU us", "connect ms", "memory MiB"),
     against=(FULL, "etcd"),
 )

@@ -7,20 +7,22 @@ import subprocess
 import sys
 from tempfile import TemporaryDirectory
 
-from benchmarks.processes import ROOT
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import ROOT
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
 
 
 def measure(settings: Settings) -> Measured:
     with TemporaryDirectory(prefix="costs-", dir=settings.directory) as root:
-        command = [sys.executable, "-m", "benchmarks.counting", root, str(settings.pick(5, 1))]
+        command = [sys.executable, "-m", "benchmarks.suite.programs.counting", root, str(settings.pick(5, 1))]
         for line in subprocess.check_output(command, cwd=ROOT).splitlines():
             what, unit, count = json.loads(line)
-            yield Row("replidict", {"of": what}, {unit: count})
+            yield Row("replidict", {"what": what}, {unit: count})
     yield Note("bytecodes: Python instructions per call, in all threads; bytes: Python's allocations after a restart")
     yield Note("compare counts only on the same version of Python")
 
 
-BENCHMARK = Benchmark("costs", "Instructions, memory and imports", measure, repeated=False, by_default=False)
+BENCHMARK = Benchmark(
+    "costs", "Instructions, memory and imports", measure, repeated=False, published=False, compared=False
+)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from benchmarks.results import Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import Row
 
 
 def measure(settings: Settings) -> Measured:
-    systems = [("replidict, fsync", "replidict", "fsync"), ("replidict, process", "replidict", "process")]
-    if "stock" in settings.with_peers("stock"):
-        systems.append(("stock", "stock", ""))
+    systems = [
+        ("replidict, durability=fsync", "replidict", "fsync"),
+        ("replidict, durability=process", "replidict", "process"),
+    ]
+    if "PySyncObj" in settings.with_peers("PySyncObj"):
+        systems.append(("PySyncObj", "PySyncObj", ""))
     for name, system, durability in systems:
         config = {"options": {"durability": durability}} if durability else {}
         with settings.cluster(system, 3, **config) as cluster:
@@ -26,5 +29,5 @@ BENCHMARK = Benchmark(
     'durability="process" beside "fsync", on the leader',
     measure,
     compare=("p50 ms", "per s"),
-    against=("replidict, fsync", "stock"),
+    against=("replidict, durability=fsync", "PySyncObj"),
 )

@@ -10,11 +10,11 @@ import time
 from itertools import product
 from time import perf_counter
 
-from benchmarks.processes import Failed, wait_until
-from benchmarks.results import Caveat, Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
-from benchmarks.systems import Cluster, Member
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.clusters import Cluster, Member
+from benchmarks.harness.processes import Failed, wait_until
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Caveat, Note, Row
 from replidict import Options
 
 TIMEOUT = 30.0
@@ -38,7 +38,7 @@ def one_failure(cluster: Cluster, *, silent: bool) -> float:
     found = float(survivor.client.call("first_write", since=since, timeout=TIMEOUT))
     leader.kill()
     leader.start()
-    leader.client.greeting.result(60)
+    leader.client.wait_started()
     wait_until(lambda: level(cluster, leader, survivor), "the killed node is level again")
     return found
 
@@ -46,7 +46,7 @@ def one_failure(cluster: Cluster, *, silent: bool) -> float:
 def level(cluster: Cluster, back: Member, survivor: Member) -> bool:
     """Whether the restarted node has caught up, so that the next kill happens in a complete cluster."""
     try:
-        if cluster.system != "stock":
+        if cluster.system != "PySyncObj":
             back.client.call("barrier")
             return True
         here = back.client.call("status")
@@ -73,23 +73,25 @@ def measure(settings: Settings) -> Measured:
     pauses = settings.pick(5, 1)
     with settings.cluster() as cluster:
         elections = [one_pause(cluster) for _ in range(pauses)]
-    yield Row("replidict", {"the leader is": "stopped"}, {"pauses": float(pauses), "elections": float(sum(elections))})
-    for fate, system in product(("killed", "silent"), settings.with_peers("etcd", "stock", quick=("etcd",))):
+    yield Row(
+        "replidict", {"the leader is": "paused briefly"}, {"pauses": float(pauses), "elections": float(sum(elections))}
+    )
+    for fate, system in product(("killed", "frozen"), settings.with_peers("etcd", "PySyncObj", quick=("etcd",))):
         kills = settings.pick(7 if system == "replidict" else 3, 1)
         times: list[float] = []
         with settings.cluster(system) as cluster:
             for _ in range(kills):
                 try:
-                    times.append(one_failure(cluster, silent=fate == "silent"))
+                    times.append(one_failure(cluster, silent=fate == "frozen"))
                 except Failed as error:
                     yield Caveat(f"{system}: the run with a {fate} leader ended after {len(times)} of {kills} failures")
                     yield Note(f"{system}: {error}")
                     break
         if times:
-            figures = {"median s": statistics.median(times), "worst s": max(times), "best s": min(times)}
-            yield Row(system, {"the leader is": fate}, figures | {"kills": float(len(times))})
-    yield Note("stopped: by SIGSTOP, for half of an election timeout")
-    yield Note("silent: by SIGSTOP, for good, so that its connections stay open")
+            figures = {"median s": statistics.median(times), "longest s": max(times), "shortest s": min(times)}
+            yield Row(system, {"the leader is": fate}, figures | {"trials": float(len(times))})
+    yield Note("paused briefly: by SIGSTOP, for half of an election timeout")
+    yield Note("frozen: by SIGSTOP, for good, so that its connections stay open like those of a lost machine")
     yield Note(
         "from the signal to the acknowledgement of a write that began after it, through a survivor, default timings"
     )
@@ -99,6 +101,6 @@ BENCHMARK = Benchmark(
     "failover",
     "Time without a leader, after kill -9 or a lost machine; elections, after a pause",
     measure,
-    compare=("median s", "worst s"),
-    against=("etcd", "stock"),
+    compare=("median s", "longest s"),
+    against=("etcd", "PySyncObj"),
 )

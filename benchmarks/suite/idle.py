@@ -7,10 +7,10 @@ import sys
 import time
 from contextlib import ExitStack
 
-from benchmarks.processes import cpu_seconds
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import cpu_seconds
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
 
 
 def measure(settings: Settings) -> Measured:
@@ -20,7 +20,7 @@ def measure(settings: Settings) -> Measured:
     seconds = settings.pick(10.0, 1.0)
     with ExitStack() as stack:
         # Measure all clusters at the same time: they are idle, so they don't disturb each other.
-        systems = settings.with_peers("etcd", "stock")
+        systems = settings.with_peers("etcd", "PySyncObj")
         clusters = [stack.enter_context(settings.cluster(system)) for system in systems]
         time.sleep(settings.pick(1.0, 0.3))
         nodes = {cluster.system: [member.node_pid for member in cluster.members] for cluster in clusters}
@@ -30,7 +30,7 @@ def measure(settings: Settings) -> Measured:
         took = time.perf_counter() - start
         for system, pids in nodes.items():
             shares = sorted((cpu_seconds(pid) - before[pid]) / took * 100 for pid in pids)
-            figures = {"median % of a core": statistics.median(shares), "most % of a core": shares[-1]}
+            figures = {"median % of a core": statistics.median(shares), "highest % of a core": shares[-1]}
             yield Row(system, {"nodes": 3}, figures)
     yield Note(f"per node, user and system time over {seconds:g} s")
 
@@ -40,5 +40,5 @@ BENCHMARK = Benchmark(
     "CPU of an idle cluster, per node",
     measure,
     compare=("median % of a core",),
-    against=("etcd", "stock"),
+    against=("etcd", "PySyncObj"),
 )

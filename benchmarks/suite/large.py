@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from benchmarks.processes import Child
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import Child
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import Note, Row
 
 FEW = 1_000
 
@@ -14,7 +14,7 @@ def writes(settings: Settings, leader: Child, keys: int) -> Measured:
     span = settings.pick(2.0, 0.3)
     for threads in (1, 16):
         found = leader.call("writes", threads=threads, seconds=span, keys=keys)
-        system = "replidict" if keys > FEW else "replidict, 1,000 keys"
+        system = f"replidict, {keys:,} keys"
         yield Row(system, {"threads": threads}, latency(found))
         yield from complaints(system, found)
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import pairwise
 
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings, latency
 from benchmarks.measure import summary
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.reports.results import Note, Row
 
-HAND_OVER = "release to the next holder on another node"
+HAND_OVER = "handover to another node"
 
 
 def between(holders: Iterable[list[tuple[float, float]]]) -> list[float]:
@@ -28,7 +28,7 @@ def measure(settings: Settings) -> Measured:
             leader = cluster.at("leader")
             leader.call("writes", threads=1, seconds=settings.pick(0.2, 0.1))
             write = latency(leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3)))
-            yield Row(system, {"what": "a write, by the leader", "waiters": 0}, write)
+            yield Row(system, {"what": "write on the leader, for scale", "waiters": 0}, write)
             clients = [leader, *(member.client for member in cluster.followers())][:2]
             rounds = settings.pick(100, 20)
             holding = [client.submit("hand_overs", rounds=rounds, hold=0.01) for client in clients]
@@ -39,7 +39,7 @@ def measure(settings: Settings) -> Measured:
             yield Row(system, {"what": HAND_OVER, "waiters": 1}, figures)
             waiters = settings.pick(100, 10)
             figures = cluster.at("follower").call("queue", waiters=waiters)
-            yield Row(system, {"what": "one after the other, all at a follower", "waiters": waiters}, figures)
+            yield Row(system, {"what": "handover among waiters on a follower", "waiters": waiters}, figures)
     yield Note("etcd: its own lock service by gRPC (v3lock), each client with a lease of its own")
 
 
@@ -47,6 +47,6 @@ BENCHMARK = Benchmark(
     "locks",
     "Locks: hand-over, waiters",
     measure,
-    compare=("p50 ms", "p99 ms", "ms a hand-over"),
+    compare=("p50 ms", "p99 ms", "handover ms"),
     against=("etcd",),
 )

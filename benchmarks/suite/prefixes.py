@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import time
 
-from benchmarks.processes import Child
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import Child
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import Note, Row
 
 
 def beside_set(settings: Settings, leader: Child, what: str, job: str, threads: int, **arguments: int) -> Measured:

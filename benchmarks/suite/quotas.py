@@ -7,10 +7,10 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from time import process_time
 
-from benchmarks.counting import VALUE, open_dict
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
+from benchmarks.suite.programs.counting import VALUE, open_dict
 
 WRITES = 512
 
@@ -34,7 +34,7 @@ def measure_writes(settings: Settings, many: int) -> Measured:
                     d[f"0/{number:08}"] = VALUE
                 seconds[case].append((process_time() - began) / WRITES)
     for (keys, quotas), each in seconds.items():
-        figures = {"CPU us": median(each) * 1e6, "ratio": median(each) / median(seconds[cases[0]])}
+        figures = {"CPU us": median(each) * 1e6, "CPU / without quotas": median(each) / median(seconds[cases[0]])}
         yield Row("replidict", {"what": "write a new key", "keys": keys, "quotas": quotas}, figures)
     yield Note("writes: one thread on a single node. With quotas, each write evicts one key")
 
@@ -45,14 +45,14 @@ def measure_changes(settings: Settings, keys: int) -> Measured:
         for follower in cluster.followers():
             follower.client.call("barrier")
         leader = cluster.at("leader")
-        for what, share in (("set a quota", 2), ("lower it to a tenth", 0.1)):
+        for what, share in (("set a quota", 2), ("lower the quota to a tenth", 0.1)):
             before = leader.call("status")
             leader.call("begin_new_keys")
             seconds = leader.call("quota_seconds", prefix="users/", max_bytes=int(before["dict_bytes"] * share))
-            figures = {"s": seconds, **leader.call("end_new_keys", after=settings.pick(3, 0))}
+            figures = {"until met s": seconds, **leader.call("end_new_keys", after=settings.pick(3, 0))}
             figures["elections"] = leader.call("status")["term"] - before["term"]
             yield Row("replidict", {"what": what, "keys": keys, "quotas": 1}, figures)
-    yield Note("s: until the quota is met, while one thread on the leader of three nodes writes without a pause")
+    yield Note("while a quota is set or lowered, one thread on the leader of three nodes writes without a pause")
 
 
 def measure(settings: Settings) -> Measured:

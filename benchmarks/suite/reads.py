@@ -5,10 +5,10 @@ The dict has 1,000 keys. The time of a local read includes reading the clock.
 
 from __future__ import annotations
 
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, complaints, in_microseconds, latency
-from benchmarks.suite.benchmark import Benchmark
-from benchmarks.systems import Cluster
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.clusters import Cluster
+from benchmarks.harness.settings import Measured, Settings, complaints, in_microseconds, latency
+from benchmarks.reports.results import Note, Row
 
 LEASE = "replidict, lease_reads=True"
 
@@ -16,7 +16,7 @@ LEASE = "replidict, lease_reads=True"
 def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, int]]) -> Measured:
     """Measure each kind of read, with its number of threads, on the leader and on a follower."""
     seconds = settings.pick(0.7, 0.15)
-    for place in ("leader",) if name in (LEASE, "raft") else ("leader", "follower"):
+    for place in ("leader",) if name in (LEASE, "hashicorp/raft") else ("leader", "follower"):
         client = cluster.at(place)
         for kind, threads in kinds:
             found = client.call("reads", threads=threads, seconds=seconds, kind=kind)
@@ -29,8 +29,8 @@ def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, i
 
 def measure(settings: Settings) -> Measured:
     strong = [("linearizable", threads) for threads in (1, 16)]
-    kinds = {"raft": strong, "stock": [("local", 1)]}
-    for system in settings.with_peers("etcd", "raft", "stock", quick=("etcd", "raft")):
+    kinds = {"hashicorp/raft": strong, "PySyncObj": [("local", 1)]}
+    for system in settings.with_peers("etcd", "hashicorp/raft", "PySyncObj", quick=("etcd", "hashicorp/raft")):
         with settings.cluster(system) as cluster:
             cluster.at("leader").call("fill")
             yield from of(settings, cluster, system, kinds.get(system, [("local", 1), *strong]))
@@ -38,9 +38,9 @@ def measure(settings: Settings) -> Measured:
         cluster.at("leader").call("fill")
         yield from of(settings, cluster, LEASE, strong)
     yield Note(
-        "stock PySyncObj has no linearizable read; etcd's local read is its serializable one, and hashicorp/raft's "
+        "PySyncObj has no linearizable read; etcd's local read is its serializable one, and hashicorp/raft's "
         "linearizable one is `VerifyLeader` and a look into the leader's map. `p50` of a local read "
-        "includes reading the clock (see `floor`), `mean in a loop` does not."
+        "includes reading the clock, `mean in a loop` does not."
     )
 
 
@@ -49,5 +49,5 @@ BENCHMARK = Benchmark(
     "Reads of a short string among 1,000 keys, three nodes",
     measure,
     compare=("p50 us",),
-    against=("etcd", "raft", "stock"),
+    against=("etcd", "hashicorp/raft", "PySyncObj"),
 )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
 
 FIRST = "key-00000000"
 
@@ -22,10 +22,13 @@ def measure(settings: Settings) -> Measured:
                 member.kill()
                 start = perf_counter()
                 member.start(first_key=FIRST)
-                greeting = member.client.greeting.result(120)
+                greeting = member.client.wait_started()
                 figures = {"first read s": perf_counter() - start}
                 if system == "replidict":
-                    figures |= {"constructor s": greeting["opened"], "of them in replidict s": greeting["first_read"]}
+                    figures |= {
+                        "import and open s": greeting["opened"],
+                        "import to first read s": greeting["first_read"],
+                    }
             yield Row(system, {"keys": keys}, figures)
     yield Note(
         "killed with SIGKILL; from starting the process, with Python's own start and imports, to the first value"

@@ -23,11 +23,11 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.processes import ROOT, Program, wait_until
+from benchmarks.harness.settings import Measured, Settings, complaints
 from benchmarks.measure import run_threads
-from benchmarks.processes import ROOT, Program, wait_until
-from benchmarks.results import Caveat, Note, Row
-from benchmarks.settings import Measured, Settings, complaints
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.reports.results import Caveat, Note, Row
 from replidict.testing.cluster import free_addresses
 
 WORKERS = 8
@@ -79,9 +79,15 @@ def site(settings: Settings, name: str, django: dict[str, Any], store: Program, 
     sessions = settings.pick(200_000, 2000)
     [address] = free_addresses(1)
     python = ["env", f"SITE={json.dumps(django)}", sys.executable, "-m"]
-    write_all = [*python, "benchmarks.django_site", str(sessions)]
+    write_all = [*python, "benchmarks.suite.programs.django_site", str(sessions)]
     subprocess.run(write_all, cwd=ROOT, check=True)
-    command = [*python, "gunicorn", f"--workers={WORKERS}", f"--bind={address}", "benchmarks.django_site"]
+    command = [
+        *python,
+        "gunicorn",
+        f"--workers={WORKERS}",
+        f"--bind={address}",
+        "benchmarks.suite.programs.django_site",
+    ]
     with running(command, address, root) as gunicorn:
 
         def is_warm() -> bool:

@@ -6,12 +6,12 @@ one transaction, and writes in a second one that compares revisions.
 
 from __future__ import annotations
 
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import Note, Row
 
-ALL = "all of them"
-OWN = "its own part"
+ALL = "all keys"
+OWN = "its own keys"
 CASES = ((1, ((1000, ALL),)), (64, ((8, ALL), (1000, ALL), (1000, OWN), (100_000, ALL))))
 """For each number of threads: how many keys there are, and which of them a thread uses."""
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from benchmarks.results import Note, Row
-from benchmarks.settings import Measured, Settings
-from benchmarks.suite.benchmark import Benchmark
-from benchmarks.suite.connect import address_of, connected
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.clusters import address_of, connected
+from benchmarks.harness.settings import Measured, Settings
+from benchmarks.reports.results import Note, Row
 
 
 def measure(settings: Settings) -> Measured:
@@ -21,14 +21,16 @@ def measure(settings: Settings) -> Measured:
                     term = leader.call("status")["term"]
                     leader.call("begin_new_keys")
                     seconds = caller.call("usage_seconds", prefix=prefix)
-                    figures = {"s": seconds, **leader.call("end_new_keys")}
+                    figures = {"usage() s": seconds, **leader.call("end_new_keys")}
                     figures["elections"] = leader.call("status")["term"] - term
                     leader.call("begin_new_keys")
-                    figures["otherwise ms"] = leader.call("end_new_keys", after=min(seconds, 5.0))["longest write ms"]
+                    figures["longest without usage() ms"] = leader.call("end_new_keys", after=min(seconds, 5.0))[
+                        "longest write ms"
+                    ]
                     yield Row("replidict", {"groups": groups, "called by": where}, figures)
     yield Note(f"{keys:,} keys. One thread on the leader adds and deletes a key in turn, without a pause")
     yield Note("CPU: the most that the leader's process computed during one write, including while that waited")
-    yield Note("otherwise: the longest write in up to five seconds without `usage`")
+    yield Note("without usage(): the longest write in up to five seconds")
 
 
-BENCHMARK = Benchmark("usage", "usage() of a million keys, three nodes", measure)
+BENCHMARK = Benchmark("usage", "usage() of a million keys, and how it delays writes, on three nodes", measure)

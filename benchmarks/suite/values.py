@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from benchmarks.results import Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
-from benchmarks.suite.history import WITHOUT_HISTORY
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import Row
 
+WITHOUT_HISTORY = "replidict, snapshot_retain=0"
 SIZES = {"1 KiB": 1024, "64 KiB": 64 * 1024, "1 MiB": 1024 * 1024}
 
 
 def measure(settings: Settings) -> Measured:
     seconds = settings.pick(1.0, 0.2)
-    clusters = {system: settings.cluster(system) for system in settings.with_peers("etcd", "stock")}
+    clusters = {system: settings.cluster(system) for system in settings.with_peers("etcd", "PySyncObj")}
     clusters[WITHOUT_HISTORY] = settings.cluster(options={"snapshot_retain": 0})
     for system, started in clusters.items():
         with started as cluster:
@@ -33,5 +33,5 @@ BENCHMARK = Benchmark(
     "Writes by the size of the value, on the leader of three nodes",
     measure,
     compare=("p50 ms", "per s"),
-    against=("etcd", "stock"),
+    against=("etcd", "PySyncObj"),
 )

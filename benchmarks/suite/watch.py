@@ -3,9 +3,9 @@ how much memory a watcher takes that never reads."""
 
 from __future__ import annotations
 
-from benchmarks.results import ANY, Note, Row
-from benchmarks.settings import Measured, Settings, complaints, latency
-from benchmarks.suite.benchmark import Benchmark
+from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.reports.results import ANY, Note, Row
 
 WATCHERS = (0, 10_000)
 KEYS = 10_000
@@ -28,11 +28,11 @@ def measure(settings: Settings) -> Measured:
         for count in WATCHERS:
             leader.call("watchers", count=count)
             found = leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3))
-            yield Row("replidict", {"what": "a write, watchers of other keys", "watchers": count}, latency(found))
+            yield Row("replidict", {"what": "write while other keys are watched", "watchers": count}, latency(found))
             yield from complaints(f"replidict, {count} watchers", found)
         leader.call("watchers", count=0)
         rate = leader.call("drain", keys=settings.pick(50_000, 2_000))
-        yield Row("replidict", {"what": "changes through one watcher", "watchers": ANY}, {"per s": rate})
+        yield Row("replidict", {"what": "changes that one watcher reads", "watchers": ANY}, {"per s": rate})
     for count in (0, 1):
         yield from memory(settings, count)
     yield Note("memory: of a follower, before and after the leader wrote four times what its history may take")
@@ -53,7 +53,7 @@ def memory(settings: Settings, watchers: int) -> Measured:
             leader.call("load", keys=KEYS, piece=100, value_bytes=1000)
         follower.call("barrier")
         figures = {"MiB before": before / MiB, "MiB after": follower.call("status")["rss"] / MiB}
-        yield Row("replidict", {"what": "memory, none of them reads", "watchers": watchers}, figures)
+        yield Row("replidict", {"what": "memory, with watchers that never read", "watchers": watchers}, figures)
 
 
 BENCHMARK = Benchmark(

@@ -3,28 +3,143 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
 import subprocess
 import sys
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import etcd, etcd_wire, hashicorp, page
-from benchmarks.__main__ import main
+from benchmarks.__main__ import arguments, chosen_by, default_directory, main
+from benchmarks.harness.clusters import cluster
+from benchmarks.harness.processes import Child, Failed
+from benchmarks.harness.settings import complaints
 from benchmarks.measure import percentile, run_threads
-from benchmarks.report import plain
-from benchmarks.results import ANY, Caveat, Note, Result, Row, load, medians
-from benchmarks.settings import complaints
+from benchmarks.reports import page
+from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
+from benchmarks.reports.terminal import plain
 from benchmarks.suite import BENCHMARKS
+from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
-from benchmarks.systems import cluster
+from benchmarks.systems import etcd, etcd_wire, hashicorp
+from tests.support.clusters import wait_until
 from tests.support.share import is_alive, node_processes
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+
+LIKE_A_MAC = """
+import os, sys
+
+del os.fdatasync
+
+
+def refuse(event, arguments):
+    if event == "open" and str(arguments[0]).startswith("/proc"):
+        raise FileNotFoundError(arguments[0])
+
+
+sys.addaudithook(refuse)
+sys.modules.update(dict.fromkeys(["grpc", "diskcache", "django", "redis", "matplotlib", "pytest", "starlette"]))
+"""
+"""A `sitecustomize` that hides /proc, `fdatasync` and optional packages from every Python process."""
+
+
+def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
+    """The table fits 80 columns, and needs neither Linux nor other packages. Progress goes to stderr."""
+    (tmp_path / "sitecustomize.py").write_text(LIKE_A_MAC)
+    files = tmp_path / "files"
+    files.mkdir()
+    command = [sys.executable, "-m", "benchmarks", "--quick", "--directory", str(files)]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"median +99th percentile +per second", done.stdout)
+    assert re.findall(r"^  (\S.*?) +[\d.,]+ ms +[\d.,]+ ms +[\d.,]+$", done.stdout, re.MULTILINE) == [
+        "Single node",
+        "Three nodes, on the leader",
+        "Three nodes, on a follower",
+        "Three nodes, from a connected program",
+        "Three nodes, 64 threads on the leader",
+        "Linearizable read on the leader",
+        "One sync of this disk",
+    ]
+    assert max(map(len, done.stdout.splitlines())) <= 80
+    assert "left out" not in done.stdout
+    assert "round 1 of 1" in done.stderr
+    assert list(files.iterdir()) == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="finds the processes in /proc")
+def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
+    """A run that is interrupted ends its nodes, removes their files, and prints no traceback."""
+    command = [sys.executable, "-m", "benchmarks", "--directory", str(tmp_path)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            wait_until(lambda: list(tmp_path.glob("*/*/n0")), "a node has started", 120)
+            nodes = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            process.send_signal(signal.SIGINT)
+            _, errors = process.communicate(timeout=120)
+        finally:
+            process.kill()
+    assert process.returncode == 128 + signal.SIGINT
+    assert "Traceback" not in errors
+    assert nodes and not any(is_alive(int(pid)) for pid in nodes)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
+    """The benchmark does not wait for it, and its error is shown."""
+    child = Child("nothing", {})
+    try:
+        with pytest.raises(Failed, match="ended early"):
+            child.wait_started()
+    finally:
+        child.kill()
+    assert capfd.readouterr().err.endswith("no such system: nothing\n")
+
+
+def test_failed_writes_give_no_latency() -> None:
+    """The short benchmark fails with the first error, instead of showing the figures of the other writes."""
+    client = SimpleNamespace(call=lambda job: {"count": 5, "errors": 2, "error": "NotCommitted: why"})
+    with pytest.raises(Failed, match="2 writes failed, the first with NotCommitted: why"):
+        timed(client, "writes")
+
+
+def test_the_long_suite_runs_only_when_asked() -> None:
+    """`--all` and `--publish` run it, unless benchmarks are named."""
+
+    def names(*argv: str) -> list[str]:
+        return [each.name for each in chosen_by(arguments(argv))]
+
+    assert names() == names("latency") == ["latency"]
+    assert names("--all") == names("--publish") == [each.name for each in BENCHMARKS if each.published]
+    assert names("transactions") == names("--publish", "transactions") == ["transactions"]
+
+
+def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where the temporary directory is in memory, a sync would cost nothing."""
+    monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
+    assert default_directory() == ROOT
+
+
+def test_every_table_fits_120_columns() -> None:
+    """This holds for the saved results, which have all compared systems. No figure is left out to make room."""
+    saved = load(page.RESULTS)
+    for benchmark in (each for each in BENCHMARKS if each.published):
+        found = saved[benchmark.name]
+        result = Result(benchmark.name, benchmark.title, benchmark.compare, benchmark.against, notes=found["notes"])
+        for row in found["rows"]:
+            figures = {name: rounds[0] for name, rounds in row["figures"].items()}
+            result.rows.append(Row(row["system"], row["case"], figures))
+        text = benchmark.report(result)
+        assert max(map(len, text.splitlines())) <= 120, text
+        assert all(name in text for row in result.rows for name in row.figures), text
 
 
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
@@ -32,19 +147,21 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     behind."""
     files = tmp_path / "files"
     files.mkdir()
-    command = [sys.executable, "-m", "benchmarks", "--quick", "floor", "writes", "anatomy", "reads"]
-    command += ["--without", "etcd", "--without", "raft", "--without", "diskcache"]
+    command = [sys.executable, "-m", "benchmarks", "--quick", "reads", "writes"]
+    command += ["--without", "etcd", "--without", "hashicorp/raft", "--without", "diskcache"]
     command += ["--json", str(tmp_path / "out.json"), "--markdown", str(tmp_path / "out.md"), "--directory", str(files)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert list(files.iterdir()) == []
     found = json.loads((tmp_path / "out.json").read_text())
-    assert list(found) == ["writes", "reads", "anatomy", "floor"]
+    assert list(found) == ["writes", "reads"]
     for benchmark in found.values():
         about = benchmark["about"]
         assert about["quick"] and about["runs"] == 1 and about["cpus"] >= 1
         assert about["versions"].keys() >= {"python", "sqlite", "replidict", "pysyncobj"}
-        assert about["left out"] == [f"{peer} is left out, as asked" for peer in ("etcd", "raft", "diskcache")]
+        assert about["left out"] == [
+            f"{peer} is left out, as asked" for peer in ("etcd", "hashicorp/raft", "diskcache")
+        ]
         assert benchmark["failed"] is None
         assert benchmark["caveats"] == []
         for row in benchmark["rows"]:
@@ -54,18 +171,16 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
 
     writes = found["writes"]["rows"]
     cases = {(row["system"], *row["case"].values()) for row in writes}
-    places = [(1, "alone"), (3, "leader"), (3, "follower")]
+    places = [(1, "single node"), (3, "leader"), (3, "follower")]
     assert cases == {
         ("SQLite commit", ANY, ANY, 1),
-        ("replicated, nothing else", 3, "leader", 1),
+        ("bare replication", 3, "leader", 1),
         *(("replidict", *place, threads) for place in places for threads in (1, 16)),
-        *(("stock", *place, threads) for place in places[1:] for threads in (1, 16)),
+        *(("PySyncObj", *place, threads) for place in places[1:] for threads in (1, 16)),
     }
-    head = next(line for line in done.stdout.splitlines() if "p50 ms / stock" in line)
-    assert {column for column in re.split(r"  +", head) if " / " in column} == {
-        *("p50 ms / SQLite commit", "p50 ms / stock", "per s / stock", "CPU us / stock"),
-        *(f"{figure} / replicated, nothing else" for figure in ("p50 ms", "per s", "CPU us")),
-    }
+    compared = set(re.findall(r"  ([A-Za-z ]+?)  +[\d.,]+x", done.stdout))
+    assert {each.strip() for each in compared} == {"SQLite commit", "bare replication", "PySyncObj"}
+    assert "writes (1 of 2): starting" in done.stderr and "reads (2 of 2): replidict, local, leader" in done.stderr
     kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["reads"]["rows"]}
     assert kinds == {(kind, place) for kind in ("local", "linearizable") for place in ("leader", "follower")}
     text = (tmp_path / "out.md").read_text()
@@ -76,7 +191,7 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
 
 def test_costs_are_counted(tmp_path: Path) -> None:
     """`costs` reports instructions, memory and imports."""
-    command = [sys.executable, "-m", "benchmarks", "--quick", "costs", "--without", "raft", "--json", tmp_path / "out"]
+    command = [sys.executable, "-m", "benchmarks", "--quick", "costs", "--json", tmp_path / "out"]
     subprocess.run(command, cwd=ROOT, timeout=300, check=True)
     figures = [each for row in load(tmp_path / "out")["costs"]["rows"] for each in row["figures"].items()]
     assert {unit for unit, _ in figures} == {"bytecodes", "bytes", "modules"} and all(n > 0 for _, [n] in figures)
@@ -107,14 +222,14 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
         both = [members.at(place).submit("hand_overs", rounds=3, hold=0.05) for place in ("leader", "follower")]
         turns = sorted(turn for each in both for turn in each.result(60))
         assert len(turns) == 6 and all(then[0] > turn[1] for turn, then in pairwise(turns))
-        assert members.at("follower").call("queue", waiters=3)["ms a hand-over"] > 0
+        assert members.at("follower").call("queue", waiters=3)["handover ms"] > 0
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.skipif(hashicorp.missing() is not None, reason="Go or hashicorp/raft is not installed")
 def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
     """The Go program builds, elects a leader, and handles the operations that are timed."""
-    with cluster(tmp_path, "raft", 3) as members:
+    with cluster(tmp_path, "hashicorp/raft", 3) as members:
         client = members.at("leader")
         client.call("fill")
         assert client.call("reads", threads=2, seconds=0.1, kind="linearizable")["count"] > 0
@@ -182,7 +297,7 @@ def test_medians_and_ratios() -> None:
     result = Result("name", "title", ("p50 ms",), ("etcd", "floor"))
     result.rows, result.runs = medians(rows)
     assert [len(run) for run in result.runs] == [3, 1, 1, 1]
-    assert result.ratios(result.rows[0]) == {"p50 ms / etcd": 0.5, "p50 ms / floor": 2.0}
+    assert result.ratios(result.rows[0]) == {"etcd": {"p50 ms": 0.5}, "floor": {"p50 ms": 2.0}}
     assert result.ratios(result.rows[1]) == {}
     assert "0.500x" in plain(result)
 
@@ -191,11 +306,11 @@ def test_a_run_replaces_only_its_own_results(tmp_path: Path) -> None:
     """Running one benchmark keeps the saved figures of the others."""
     file = tmp_path / "results.json"
     file.write_text(page.RESULTS.read_text())
-    command = [sys.executable, "-m", "benchmarks", "--quick", "anatomy", "--json", str(file), "--without", "raft"]
+    command = [sys.executable, "-m", "benchmarks", "--quick", "bulk", "--json", str(file)]
     subprocess.run(command, cwd=ROOT, capture_output=True, timeout=120, check=True)
     before = load(page.RESULTS)
     after = load(file)
-    assert [name for name in before if after[name] != before[name]] == ["anatomy"]
+    assert [name for name in before if after[name] != before[name]] == ["bulk"]
 
 
 def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> None:
@@ -206,12 +321,12 @@ def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_the_page_shows_the_saved_results() -> None:
-    """docs/reference/benchmarks.md has every table once, with the saved figures. A default run renews all of them."""
+    """docs/reference/benchmarks.md has every table once, with the saved figures. `--publish` renews all of them."""
     text = page.PAGE.read_text()
     saved = load(page.RESULTS)
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
-    published = {each.name for each in BENCHMARKS if each.by_default}
+    published = {each.name for each in BENCHMARKS if each.published}
     shown = {name for layout in page.TABLES.values() for name in page.benchmarks_of(layout).values()}
     assert shown <= published <= saved.keys()
     assert [name for name in published if saved[name]["failed"]] == []

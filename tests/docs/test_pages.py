@@ -125,10 +125,10 @@ def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path)
 
 
 def test_readme_starts_with_the_two_commands() -> None:
-    """The first commands in the README install the project, demonstrate it and test it."""
+    """The first commands in the README install the project, demonstrate it, measure it and test it."""
     install, others, *_ = re.findall(r"^```sh\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert "pip install" in install
-    assert others.splitlines() == ["make demo", "make test"]
+    assert others.splitlines() == ["make demo", "make bench", "make test"]
 
 
 def test_readme_is_short() -> None:

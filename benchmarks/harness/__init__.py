@@ -1,0 +1,1 @@
+"""What runs the benchmarks: the clusters, their processes, and the jobs that those are given."""

@@ -1,0 +1,72 @@
+"""replidict as a system under test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from time import perf_counter
+from typing import Any
+
+from benchmarks.systems.store import Value
+from replidict import Lock, Options, ReplicatedDict, Transaction
+
+
+def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
+    if "connect" in config:
+        return ReplicatedDict.connect(config["connect"], timeout=120, copy=config.get("copy", True))
+    return ReplicatedDict(
+        config["path"],
+        address=config.get("address"),
+        peers=config.get("peers", ()),
+        secret=config.get("secret"),
+        share=config.get("share", False),
+        leader_priority=config.get("leader_priority", 1),
+        options=Options(**config.get("options", {})),
+    )
+
+
+class Replidict:
+    """A node in this process, or a client that is connected to one."""
+
+    def __init__(self, config: dict[str, Any]) -> None:
+        began = perf_counter()
+        self.dict = _open(config)
+        self._opened_in = perf_counter() - began
+        # Use the dict's own methods: one more call would show in the figures of `get`.
+        self.set = self.try_set = self.dict.set
+        self.get = self.dict.get
+        self.update = self.dict.update
+
+    def strong_get(self, key: str) -> object:
+        return self.dict.get(key, linearizable=True)
+
+    def follow(self, key: str) -> Iterator[bytes]:
+        """Yield the values that are set under a key from now on. The first one is empty and says that the watch has
+        started."""
+        with self.dict.watch(key) as watch:
+            yield b""
+            for change in watch:
+                yield from (event.value for event in change.events if isinstance(event.value, bytes))
+
+    def move(self, source: str, target: str) -> int:
+        """Move 1 from one number to another in a transaction. Returns how often its body ran."""
+        runs = 0
+
+        def body(t: Transaction[str, Value]) -> None:
+            nonlocal runs
+            runs += 1
+            t[source] = b"%d" % (int(t[source]) - 1)
+            t[target] = b"%d" % (int(t[target]) + 1)
+
+        self.dict.transact(body)
+        return runs
+
+    def lock(self, name: str) -> Lock:
+        """Return a lock that is not acquired yet."""
+        return self.dict.lock(name)
+
+    def barrier(self) -> None:
+        self.dict.barrier(timeout=120)
+
+    def status(self) -> dict[str, Any]:
+        return asdict(self.dict.status()) | {"opened_in": self._opened_in}
