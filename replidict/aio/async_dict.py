@@ -1102,9 +1102,9 @@ class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
         try:
             await in_thread(lambda: opened.append(self._make()), cancellable=True)
             a = opened[0].aio
-            # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
+            # Plain reads can't await the copy, so wait for it now. If that fails, later calls report why.
             with suppress(ReplidictError):
-                await a._driver.run(Waiter.until_loaded, a._core.timeout)
+                await a._driver.run(Waiter.until_readable, a._core.timeout)
         except BaseException:
             for d in opened:  # also if opening it was cancelled
                 await in_thread(d.close)

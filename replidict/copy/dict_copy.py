@@ -37,9 +37,12 @@ from replidict.machine.outcomes import Changes, Item, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.runtime.gil_monitor import GilMonitor
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call, WaitLock, acquire, in_node_thread
 from replidict.runtime.watchdog import Stuck
 from replidict.status import LockInfo, Status
+
+logger = Logger(__name__)
 
 # -- postponed wakeups ------------------------------------------------------------------------------------------------
 #
@@ -79,12 +82,32 @@ class StepEnd:
 # A `RaftNode` is a member of the cluster. A `RemoteCopy` belongs to a process that uses another process's member. Both
 # apply the same log, but get it from different places. A `PartialCopy` is a remote copy that applies no log: its node
 # sends it the effects that concern it.
+#
+# The first reads of a copy follow these rules:
+#
+# 1. Readers never see a copy that may be older than what they have seen before, as after a kill.
+# 2. After that, they wait until a leader has confirmed the copy. Otherwise a program would take a key that this node
+#    has missed for absent, and overwrite it.
+# 3. Without a leader, the copy falls back to what it has: when a reader waits and `PATIENCE` is over, or when a
+#    reader's own timeout ends. From then on, no reader waits.
+# 4. A reader whose timeout ends also falls back if there is a leader, unless the copy has never had the cluster's data.
 
 
 OF_PARENT = "it belongs to the process that this one was forked from"
 
 STUCK_POLL = 0.25
 """How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
+
+PATIENCE = 3.0
+"""For how many seconds after opening the first reads wait for a leader, or for `PATIENCE_ELECTIONS` if that is longer.
+Refused connections don't shorten this, because in a cold start some node is always the first."""
+
+PATIENCE_ELECTIONS = 6
+"""The same limit, in election timeouts."""
+
+FALLBACK_TIME = 10.0
+"""How long a reader waits for the copy's thread to fall back, in seconds. That is immediate unless the thread is
+stuck."""
 
 Returned = TypeVar("Returned")
 
@@ -152,7 +175,10 @@ class DictCopy(ABC):
         self._calls: deque[Call[Any]] = deque()
         self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
         self.is_readable = True
-        """Whether the copy may be read. False while the copy may be older than data that readers have already seen."""
+        """Whether the copy may be read. False during the waits of rules 1 and 2."""
+        self.is_unconfirmed = False
+        """Whether readers wait only for a leader's confirmation (rule 2), so that the copy could fall back."""
+        self._patient_until = consensus.clock() + max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -216,6 +242,22 @@ class DictCopy(ABC):
         """Whether this is the copy of a new member that has yet to receive the cluster's data. Plain reads work, but
         nothing may hand out such a copy as a whole. Valid once the copy may be read."""
 
+    @property
+    @abstractmethod
+    def is_new(self) -> bool:
+        """Whether this copy's node has never had the cluster's data. Unlike `lacks_data`, this includes a founder."""
+
+    def request_fallback(self) -> bool:
+        """Have the copy fall back for a reader whose timeout has ended. Returns False if it may not (rules 1 and 4)."""
+        if self.is_unconfirmed and not self._expects_data:
+            self.call(self.fall_back)
+            return True
+        return self.is_readable
+
+    @property
+    def _expects_data(self) -> bool:
+        return self.is_new and self.consensus.state.leader is not None
+
     def await_copy(self, seconds: float | None = None) -> None:
         """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
 
@@ -223,15 +265,25 @@ class DictCopy(ABC):
         """
         if not self.is_readable:
             if in_node_thread():
-                raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
+                self.check_readable_in_node_thread()
+                return
             seconds = self.timeout if seconds is None else seconds
             done = WaitLock()
             done.acquire()
             with self.awaiting_copy(done.release):
-                if not self.wait(done, True, seconds):
+                is_shown = self.wait(done, True, seconds)
+                if not is_shown and self.request_fallback():
+                    is_shown = self.wait(done, True, FALLBACK_TIME)
+                if not is_shown:
                     raise self.copy_timeout(seconds)
         if self.failure is not None:
             raise_copy(self.failure)
+
+    def check_readable_in_node_thread(self) -> None:
+        """A node's thread can't wait, so it reads an unconfirmed copy as it is. Raises `ReplidictError` if that would
+        break rule 1."""
+        if not (self.is_unconfirmed or self.is_readable):
+            raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
 
     def look(self, function: Callable[[], Returned]) -> Returned:
         """Wait until the copy may be read. Then run a function that reads it, in the same way as `call_and_wait`."""
@@ -245,6 +297,11 @@ class DictCopy(ABC):
 
     def copy_timeout(self, seconds: float) -> ReplidictError:
         """Return the error for a read that has waited too long for the copy."""
+        if self.is_unconfirmed:
+            return ReadTimeout(
+                f"this node has just been opened, and has not received the cluster's data within {seconds:.3g} s. Try "
+                "again, or call wait_ready() with more time"
+            )
         return ReadTimeout(
             f"this node was killed, or lost power, and within {seconds:.3g} s no leader told it whether its copy is as "
             f"new as what it showed before: check {self.needed}. A backup of this node, restored elsewhere, shows what "
@@ -294,6 +351,7 @@ class DictCopy(ABC):
         self.failure = failure
         self.machine.withhold(partial(raise_copy, failure))
         self.is_readable = True  # so that no reader waits any more
+        self.is_unconfirmed = False
 
     # -- queries ------------------------------------------------------------------------------------------------------
     #
@@ -439,6 +497,7 @@ class DictCopy(ABC):
         self.proposals.stop(error)
         self.reads.become_read_only(error)
         self.leases.stop(why)
+        self.fall_back()
 
     def withhold_copy(self) -> None:
         """Make readers wait until `show_copy` is called."""
@@ -449,11 +508,37 @@ class DictCopy(ABC):
         """Let readers use the copy."""
         self.machine.reveal()
         self.is_readable = True
+        self.is_unconfirmed = False
         self._release_calls()
+
+    def show_when_confirmed(self, is_confirmed: bool) -> None:
+        """Call this in each step while the copy is withheld, once it has passed rule 1."""
+        if is_confirmed:
+            self.show_copy()
+            return
+        self.is_unconfirmed = True
+        if self.consensus.clock() >= self.fallback_due():
+            self.fall_back()
+
+    def fallback_due(self) -> float:
+        """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
+        if self.is_unconfirmed and self._held_calls and self.consensus.state.leader is None:
+            return self._patient_until
+        return inf
+
+    def fall_back(self) -> None:
+        """Show the copy, with a warning, if readers wait only for a leader's confirmation."""
+        if self.is_unconfirmed:
+            logger.warning(
+                "%s: no leader has confirmed this node's copy since it was opened, so plain reads may lack keys or "
+                "return old values. To wait for current data, call wait_ready() and check its result",
+                self.consensus.address,
+            )
+            self.show_copy()
 
     def _shown_copy(self) -> dict[Any, Any]:
         self.await_copy()
-        return self.machine.readable
+        return self.machine.readable if self.is_readable else self.machine.items  # the latter in a node's thread
 
     def _release_calls(self) -> None:
         while True:

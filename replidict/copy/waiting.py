@@ -23,7 +23,7 @@ from typing import TypeAlias, TypeVar, TypeVarTuple
 from typing_extensions import override
 
 from replidict.copy.calls import Prepared, given_up, is_current, not_answered, not_current, still_expiring, submit_read
-from replidict.copy.dict_copy import DictCopy
+from replidict.copy.dict_copy import FALLBACK_TIME, DictCopy
 from replidict.copy.effects import Answer
 from replidict.copy.proposals import Write
 from replidict.copy.queries import Query
@@ -120,7 +120,9 @@ class Waiter(ABC):
                 if not read.answered:
                     if read.cluster_ms:
                         raise still_expiring(seconds)
-                    raise not_current(copy, seconds) if copy.is_readable or not seconds else copy.copy_timeout(seconds)
+                    if copy.is_readable or copy.is_unconfirmed or not seconds:
+                        raise not_current(copy, seconds)
+                    raise copy.copy_timeout(seconds)
             finally:
                 read.abandoned = True
             if read.error is not None:
@@ -148,13 +150,23 @@ class Waiter(ABC):
         copy = self.copy
         if not copy.is_readable:
             if in_node_thread():
-                raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
+                copy.check_readable_in_node_thread()
+                return
             shown = Pending(self)
             with copy.awaiting_copy(shown.finish):
-                if not (yield from shown.wait(seconds)):
+                is_shown = yield from shown.wait(seconds)
+                if not is_shown and seconds < inf and copy.request_fallback():
+                    is_shown = yield from shown.wait(FALLBACK_TIME)
+                if not is_shown:
                     raise copy.copy_timeout(seconds)
         if copy.failure is not None:
             raise_copy(copy.failure)
+
+    def before_read(self, seconds: float, linearizable: bool) -> Steps[None]:
+        """Like `until_readable`, but the copy never falls back for a linearizable read, which could not use it."""
+        if linearizable and not self.copy.is_readable:
+            return self.read_barrier(seconds)
+        return self.until_readable(seconds)
 
     def until_loaded(self, seconds: float) -> Steps[None]:
         """Like `until_readable`, but wait only if the copy `is_loading`."""

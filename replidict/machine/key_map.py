@@ -410,6 +410,8 @@ class KeyMap:
             if len(items) <= COPY_AT_ONCE:
                 return None
             readable = self.readable
+            if type(readable) is StandIn:
+                readable = readable.find()
             if (readable is items or type(readable) is Hiding) and self.revision == settled:
                 view = views.begin(items, self.plain)
                 if hide and isinstance(readable, Hiding):
@@ -418,8 +420,6 @@ class KeyMap:
                 # before it looks for views.
                 if self.revision == settled:
                     return view
-            elif type(readable) is StandIn:
-                readable.find()
             pause()
         return None
 

@@ -16,7 +16,9 @@ from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 from typing_extensions import override
 
 from replidict.copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
+from replidict.copy.leases import do_nothing
 from replidict.copy.loop import LONGEST_PAUSE
+from replidict.copy.reads import Read
 from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import redacted
@@ -143,6 +145,9 @@ class RaftNode(DictCopy, EngineListener):
         self.loaded_at: int | None = None
         """None while this is a new member that doesn't have the cluster's data yet. Then the index at which it got it,
         or 0 if it had it when it was opened. A copy that is merely out of date is loaded: it may be the last one."""
+        self.confirmed_at: int | None = None
+        """The index from which this copy includes every write from before it was opened, or None if that is unknown."""
+        self._has_asked_leader = False
         self.on_enter: Callable[[str], None] = lambda cluster_id: None
         """Called when the node becomes a member, before it connects to the others."""
         self.other_cluster: dict[str, float] = {}
@@ -202,8 +207,9 @@ class RaftNode(DictCopy, EngineListener):
             observer.on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
         if news := self.machine.coordination.tokens.news:
-            for line in news if self.is_readable else ():  # otherwise the last run has logged them
-                logger.info("%s: %s", self.engine.address, line)
+            if self.is_readable or self.is_unconfirmed:  # otherwise the last run has logged them
+                for line in news:
+                    logger.info("%s: %s", self.engine.address, line)
             news.clear()
         if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
@@ -325,9 +331,23 @@ class RaftNode(DictCopy, EngineListener):
         self.statistics.begin_at(self.machine.revision)
         if engine.state.last_applied >= max(self.store.joined_at, 1):
             self.loaded_at = 0
-        if self._is_as_new():
-            self.show_copy()
+        if engine.state.members.voters == {engine.state.address}:
+            self.confirmed_at = engine.state.last_applied
+        self._show_if_due()
         self._update_member_file()
+
+    def _seek_confirmation(self) -> None:
+        """Any linearizable read confirms the copy. So make one as soon as there is a leader."""
+        state = self.engine.state
+        if self.reads.ready:
+            self.confirmed_at = state.last_applied
+        elif state.leader is not None and not self._has_asked_leader:
+            self._has_asked_leader = True
+            self.reads.submit(Read(do_nothing))
+
+    def _show_if_due(self) -> None:
+        if self.is_unconfirmed or self._is_as_new():
+            self.show_when_confirmed(self.confirmed_at is not None)
 
     def _update_member_file(self) -> None:
         if self.member_file is not None:
@@ -363,6 +383,11 @@ class RaftNode(DictCopy, EngineListener):
     def lacks_data(self) -> bool:
         """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
         return self.loaded_at is None and (self._discovers or self.store.joined_at > 0)
+
+    @property
+    @override
+    def is_new(self) -> bool:
+        return self.loaded_at is None
 
     @property
     def is_founder_alone(self) -> bool:
@@ -435,8 +460,10 @@ class RaftNode(DictCopy, EngineListener):
                 self._hide_expired()
             if self.loaded_at is None and self._has_received_data():
                 self.loaded_at = engine.state.last_applied
-            if not self.is_readable and self._is_as_new():
-                self.show_copy()
+            if self.confirmed_at is None:
+                self._seek_confirmation()
+            if not self.is_readable:
+                self._show_if_due()
             if self.reads.confirmed:
                 self.reads.release()
             if history.waiters.opened or history.waiters.queue:
@@ -532,6 +559,8 @@ class RaftNode(DictCopy, EngineListener):
         ):
             return -inf
         due = min(due, engine.replication.commit_due)
+        if self.is_unconfirmed:
+            due = min(due, self.fallback_due())
         return min(due, self.reads.next_deadline()) if self.reads.new else due
 
     @override

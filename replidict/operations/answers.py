@@ -27,7 +27,7 @@ from replidict.runtime.threads import in_node_thread
 def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
     """Return the answer to a query: from the copy if it has all keys, and otherwise from the node."""
     copy = waiter.copy
-    yield from waiter.until_readable(seconds)
+    yield from waiter.before_read(seconds, linearizable)
     if copy.prefixes is not None:
         return (yield from waiter.ask(query, seconds, linearizable))
     if linearizable:

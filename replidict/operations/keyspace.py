@@ -194,7 +194,7 @@ class Keyspace:
         self, waiter: Waiter, keys: list[Any], seconds: float, linearizable: bool
     ) -> Steps[dict[Any, Item]]:
         """Return the items of those keys that exist, at one revision. Unless all are copied, that is one query."""
-        yield from waiter.until_readable(seconds)
+        yield from waiter.before_read(seconds, linearizable)
         full = {}
         for key in keys:
             if self.prefix and not isinstance(key, str):

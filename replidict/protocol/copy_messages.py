@@ -414,6 +414,10 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """The size of the largest write that is accepted despite `out_of_memory`."""
     round_trips: dict[str, float] = {}
     """The round trip to each member in seconds, if the node leads and the process shares it."""
+    confirmed_at: int | None = 0
+    """From this index on, a copy includes every write from before the node was opened. None if that is unknown."""
+    is_new: bool = False
+    """Whether the node has never had the cluster's data."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):

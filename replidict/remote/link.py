@@ -61,6 +61,12 @@ class LinkedCopy(Protocol):
     def show_copy(self) -> None:
         """Let readers use the copy."""
 
+    def show_when_confirmed(self, is_confirmed: bool) -> None:
+        """Let readers use the copy if a leader has confirmed it, or if they have waited long enough."""
+
+    def fallback_due(self) -> float:
+        """Return when the readers that are waiting now stop waiting for a leader."""
+
     def subscription(self) -> msg.Subscribe | None:
         """Return what a new node is to send instead of the log, or None to get the log."""
 

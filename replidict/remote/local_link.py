@@ -120,14 +120,23 @@ class LocalLink(NodeLink):
     @property
     @override
     def due(self) -> float:
-        return self._seek_at if self.connection is None else -inf if self.connection.dead else inf
+        if self.connection is None:
+            return self._seek_at
+        if self.connection.dead:
+            return -inf
+        return inf if self.copy.is_readable else self.copy.fallback_due()
 
     @override
     def step(self) -> None:
         self._keep_connected()
         self._watch_silence()
         if self.copy.has_state and not self.copy.is_readable:
-            self.copy.show_copy()
+            self.copy.show_when_confirmed(self._is_confirmed())
+
+    def _is_confirmed(self) -> bool:
+        """Whether a leader has confirmed the node's copy, and this copy has got that far."""
+        report = self.last_status
+        return report is not None and report.confirmed_at is not None and self.last_applied >= report.confirmed_at
 
     def _keep_connected(self) -> None:
         if self.connection is not None and self.connection.dead:

@@ -96,6 +96,12 @@ class RemoteCopy(DictCopy):
     def lacks_data(self) -> bool:
         return self._loaded_at is None or self.machine.applied_index < self._loaded_at
 
+    @property
+    @override
+    def is_new(self) -> bool:
+        report = self.link.last_status
+        return report is not None and report.is_new
+
     @override
     def await_copy(self, seconds: float | None = None) -> None:
         """A large dict may take longer than the dict's timeout. So without `seconds`, this keeps waiting while the
@@ -105,8 +111,12 @@ class RemoteCopy(DictCopy):
             with self.awaiting_copy() as shown:
                 while not shown.wait(CHECK_INTERVAL):
                     give_up_if_cancelled()
-                    is_arriving = (self.is_receiving_state and self.stuck is None) or self.has_state
-                    if not is_arriving and (self.clock() >= deadline or self.link.has_wrong_credentials):
+                    has_arrived = self.has_state and not self.is_unconfirmed
+                    if has_arrived or (self.is_receiving_state and self.stuck is None):
+                        continue
+                    if self.clock() >= deadline or self.link.has_wrong_credentials:
+                        if self.request_fallback():
+                            break
                         raise self.copy_timeout(self.timeout)
         super().await_copy(seconds)
 
@@ -114,6 +124,8 @@ class RemoteCopy(DictCopy):
     def copy_timeout(self, seconds: float) -> ReplidictError:
         if not self.link.accepted:
             return self.link.unreachable(seconds)
+        if self.is_unconfirmed:
+            return super().copy_timeout(seconds)
         return ReadTimeout(
             f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s. If the node is "
             "only busy, use a longer timeout. If it has restarted after a crash, it waits for a leader to confirm that "

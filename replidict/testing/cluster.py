@@ -272,11 +272,15 @@ class Cluster:
         paused = Latch()
         resumed = self._paused[i] = Latch()
 
+        node = runner_of(d).node
+
         def block() -> None:
+            if node.is_unconfirmed:  # a paused node could not fall back for its readers
+                node.show_copy()
             paused.set()
             resumed.wait()
 
-        runner_of(d).node.call(block)
+        node.call(block)
         paused.wait()
         self._settle()
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from replidict.copy.dict_copy import PATIENCE
 from replidict.machine import commands as cmd
 from replidict.machine.outcomes import BatchApplied, Outcome
 from replidict.machine.state_machine import StateMachine
@@ -56,6 +57,7 @@ class StateChecks:
         self.effects: dict[str, Effect] = {}
         self.first_applied = 0
         self._shown: dict[str, int] = {}  # node id -> last revision that plain reads may have seen
+        self._opened: dict[str, tuple[float, int]] = {}  # address -> time and commit index, until its first read
         self.rules: list[Callable[[StateMachine], str | None]] = []
         """Functions that check every state on every node, and return what is wrong with it, or None."""
 
@@ -94,12 +96,32 @@ class StateChecks:
         """Check that plain reads on a node never go back, even after a restart."""
         node = machine.node
         assert node is not None
-        if node.is_readable:
+        if node.is_readable or node.is_unconfirmed:  # a reader whose timeout ends would see it
             revision = node.machine.revision
             before = self._shown.get(machine.disk.node_id, 0)
             if revision < before:
                 raise Violation("plain reads", f"{machine.address} shows revision {revision} after {before}")
             self._shown[machine.disk.node_id] = revision
+
+    def started(self, machine: Machine) -> None:
+        """Remember what a node's first read must see."""
+        self._opened[machine.address] = machine.node.clock(), self._logs.highest_commit
+
+    def first_read(self, machine: Machine) -> None:
+        """Check that a node's first read sees everything that was committed before it started, unless the read has
+        waited in vain for a leader. A reader waits on each node from its start."""
+        node = machine.node
+        if machine.address not in self._opened:
+            return
+        if not node.is_readable:
+            if not node._held_calls:
+                node.call(lambda: None, reads=True)
+            return
+        opened_at, committed = self._opened.pop(machine.address)
+        applied = node.machine.applied_index
+        has_waited = node.engine.state.leader is None and node.clock() >= opened_at + PATIENCE
+        if applied < committed and not has_waited:
+            raise Violation("first reads", f"{machine.address} shows {applied}, but {committed} was committed before")
 
     def _take_effects(self, index: int, command: bytes, outcome: Outcome) -> None:
         if not isinstance(outcome, BatchApplied) or not isinstance(outcome.results, list):

@@ -83,7 +83,7 @@ class DamagedMachine:
         return machine.alive and machine.node.is_readable and self.old_id in kept
 
     def _check_reads(self, node: SimulatedNode) -> None:
-        if node.is_readable and node.machine.revision < self._shown:
+        if (node.is_readable or node.is_unconfirmed) and node.machine.revision < self._shown:
             raise Violation("plain reads", f"{self.machine.address} shows {node.machine.revision} after {self._shown}")
 
     def _step(self, step: Callable[[], None]) -> None:

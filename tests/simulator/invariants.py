@@ -23,6 +23,7 @@ The cost of each check is proportional to what has changed.
 - Expiry, locks and fences: see `check_coordination`.
 - Freshness and leases: a node that considers itself up to date, or holds a lease, is right.
 - Plain reads: what a node shows never goes back, even after a restart.
+- First reads: a node shows everything that was committed before it started, unless it has waited in vain for a leader.
 """
 
 from __future__ import annotations
@@ -115,6 +116,7 @@ class Checker(Observer):
         self.members.in_force(machine)
         self.levels.started(machine)
         self.states.state(machine, "loaded from disk")
+        self.states.started(machine)
         known = self.logs.commits.get(engine.state.commit_index)
         if (
             engine.state.commit_index > engine.log.start.index
@@ -192,6 +194,7 @@ class Checker(Observer):
         view.applied = applied
         view.revision = revision
         self.states.shown(machine)
+        self.states.first_read(machine)
         self.autopilot.stepped(machine)
         fresh = engine.read_index.fresh_as_of
         if fresh != float("-inf"):

@@ -97,6 +97,37 @@ def no_entry_is_deleted_or_sent_again(cluster: Cluster) -> None:
             raise Violation("no waste", f"{machine.address} deleted {deleted} entries and sent {again} again")
 
 
+def _reopen(cluster: Cluster, machine: Machine, *, alone: bool) -> None:
+    """Start a stopped node, and give it more than enough time to fall back."""
+    cluster.network.block(_around(cluster, machine.address) if alone else [])
+    machine.start()
+    cluster.loop.run_until(cluster.loop.now + 10)
+
+
+def a_reopened_node_waits_for_a_leader(cluster: Cluster) -> None:
+    """A node that has missed a write shows it in its first read. If it is cut off, it shows what it has."""
+    cluster.start()
+    first = a_leader(cluster)
+    away = next(m for m in cluster.machines.values() if m is not first)
+    for number, alone in enumerate([False, True]):
+        away.close()
+        write = put(first, number)
+        until(cluster, lambda write=write: write.answered, "the write is acknowledged")
+        _reopen(cluster, away, alone=alone)
+        if not away.node.is_readable:
+            raise Violation("first reads", f"{away.address} still withholds its copy")
+
+
+def a_killed_node_never_falls_back(cluster: Cluster) -> None:
+    """It has shown a write, but has not stored that the write is committed."""
+    cluster.start()
+    first = a_leader(cluster)
+    write = put(first, 1)
+    until(cluster, lambda: write.answered and first.node.is_readable, "the write is shown")
+    first.crash()
+    _reopen(cluster, first, alone=True)
+
+
 def a_node_that_returns_disturbs_nobody(cluster: Cluster) -> None:
     """A follower that was cut off for a long time comes back, and doesn't depose the leader."""
     cluster.start()

@@ -234,8 +234,11 @@ class CopyFeed(ABC, Generic[Served]):
             self._node.engine.needs_replication = True  # a full step is not needed
 
     def _can_feed(self, process: Served) -> bool:
+        """A process needn't wait until the node's copy is confirmed, because it withholds its own."""
         node = self._node
-        return node.is_readable and process.term_id is None and node.machine.applied_index >= process.oldest_state
+        if not (node.is_readable or node.is_unconfirmed):
+            return False
+        return process.term_id is None and node.machine.applied_index >= process.oldest_state
 
     def _renew(self, process: Served, request: msg.Renew) -> None:
         """Renew a process's leases in this node's own session, and tell it which of them are open."""
@@ -394,6 +397,7 @@ class CopyFeed(ABC, Generic[Served]):
             node.read_only,
             node.feature_level.waits_for,
             node.loaded_at,
+            node.confirmed_at,
             out_of_memory,
             node.proposals.largest_write,
         )
@@ -436,6 +440,8 @@ class CopyFeed(ABC, Generic[Served]):
             out_of_memory=out_of_memory,
             largest_write=node.proposals.largest_write,
             round_trips=node.round_trips() if status.sharing == "attached" and status.peers else {},
+            confirmed_at=node.confirmed_at,
+            is_new=node.is_new,
         )
         # Only full copies hide expired keys, and they are always due.
         full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))

@@ -150,6 +150,7 @@ class SimulatedNode(RaftNode):
     @override
     def await_copy(self, seconds: float | None = None) -> None:
         """Raise an error instead of waiting, because only coroutines can wait in a simulation."""
+        self.fall_back()
         if not self.is_readable:
             raise self.copy_timeout(0.0)
         super().await_copy(seconds)

@@ -27,6 +27,23 @@ def withhold_what_may_be_older() -> Replacements:
     yield RaftNode, "_is_as_new", lambda self: True
 
 
+@mutant("plain reads", scenario=scenarios.a_killed_node_never_falls_back)
+def no_fallback_after_a_kill() -> Replacements:
+    """A killed node that finds no leader shows an older state than before."""
+
+    def show_if_due(self: RaftNode) -> None:
+        if self.confirmed_at is not None or self.clock() >= self._patient_until:
+            self.show_copy()
+
+    yield RaftNode, "_show_if_due", show_if_due
+
+
+@mutant("first reads", scenario=scenarios.a_reopened_node_waits_for_a_leader)
+def withhold_until_confirmed() -> Replacements:
+    """A node that has just been opened lacks a key, so its program overwrites it."""
+    yield RaftNode, "show_when_confirmed", lambda self, _: self.show_copy()
+
+
 def keep_session(machine: StateMachine, number: int, session: Session) -> None:
     """Make this session the most recently used one."""
     del machine.sessions[number]

@@ -1,0 +1,169 @@
+"""A node that has just been opened withholds its copy until a leader has confirmed it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+
+from replidict import ReadTimeout, aio
+from replidict.copy import dict_copy
+from replidict.raft.engine import Engine
+from replidict.runtime.threads import clock
+from replidict.testing import Cluster
+from tests.support.clusters import (
+    KINDS,
+    QUICK,
+    STEADY,
+    cluster,
+    credentials,
+    free_addresses,
+    open_member,
+    opener_for,
+    set_timeout,
+    wait_for_leader,
+    wait_until,
+)
+from tests.support.internals import copy_of
+
+
+@pytest.fixture
+def patience(monkeypatch):
+    """Only the reader's own timeout ends its wait, however slow the machine is."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 3600.0)
+
+
+@contextmanager
+def member(root, addresses, number, kind="own"):
+    with open_member(root, addresses, number, options=QUICK, timeout=60) as node:
+        if kind == "own":
+            yield node
+        else:
+            with opener_for(node, root / f"n{number}", kind, timeout=60)() as d:
+                yield d
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The addresses of a cluster of three that has the key "a", and was closed."""
+    with cluster(tmp_path, options=QUICK, timeout=60) as nodes:
+        nodes[0]["a"] = 1
+        for node in nodes:
+            node.barrier()
+        return [node.status().address for node in nodes]
+
+
+def fallbacks(caplog):
+    """Count the warnings. Closing a dict has written its log."""
+    return sum("wait_ready" in message for message in caplog.messages)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.usefixtures("patience")
+def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
+    """So the usual start of a program loses nothing, on a new node or after a restart."""
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+        first["users"] = ["ann"]
+        with member(tmp_path, addresses, 2, kind) as d:
+            assert "users" in d
+        first["users"] = ["ann", "bob"]
+        with member(tmp_path, addresses, 2, kind) as d:
+            assert d["users"] == ["ann", "bob"]
+    assert not fallbacks(caplog)
+
+
+@pytest.mark.usefixtures("patience")
+def test_aio_open_waits_for_the_first_read(tmp_path):
+    """A plain read would otherwise block the event loop."""
+    addresses = free_addresses(3)
+
+    async def read():
+        async with aio.open(tmp_path / "n2", address=addresses[2], peers=addresses, timeout=60, **credentials()) as a:
+            return copy_of(a).is_readable, a["users"]
+
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+        first["users"] = ["ann"]
+        assert asyncio.run(read()) == (True, ["ann"])
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
+def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):
+    """The read has no timeout to speak of. One warning says what to do."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    began = clock()
+    with member(tmp_path, stopped, 0, kind) as d:
+        assert d.get("a", timeout=3600) == d["a"] == 1
+        assert clock() >= began + 6 * QUICK.election_timeout
+    assert fallbacks(caplog) == 1
+
+
+READS = {
+    "in": lambda d: "a" in d,
+    "get": lambda d: d.get("a", False, timeout=0),
+    "await": lambda d: asyncio.run(d.aio.get("a", False, timeout=0)),
+}
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.usefixtures("patience")
+def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog):
+    """Nothing that worked without a majority fails now."""
+    with member(tmp_path, free_addresses(3), 0, kind) as d:
+        assert not d.wait_ready(0)
+        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        assert "not up to date" in repr(d) and d.status().leader is None
+        assert copy_of(d).is_unconfirmed
+        set_timeout(d, 0.01)
+        assert READS[read](d) is False
+    assert fallbacks(caplog) == 1
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
+    """It fails for want of a majority, and leaves the plain reads their wait."""
+    with member(tmp_path, free_addresses(3), 0) as d:
+        for read in (d.get, d.get_many, d.versioned):
+            with pytest.raises(ReadTimeout, match="majority"):
+                read(("a",), linearizable=True, timeout=0.01)
+        assert copy_of(d).is_unconfirmed
+    assert not fallbacks(caplog)
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
+    """It has a leader, so it knows that its empty copy is wrong."""
+    addresses = free_addresses(3)
+    apply = Engine.apply
+    monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1) as second:
+        first["a"] = 1
+        wait_for_leader([first, second])
+        with open_member(tmp_path, addresses, 2, options=STEADY) as d:
+            wait_until(lambda: d.status().leader is not None, "it has a leader")
+            with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
+                d.get("a", timeout=0)
+
+
+@pytest.mark.usefixtures("patience")
+def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
+    """A finalizer may read there. The other readers still wait."""
+    with member(tmp_path, stopped, 0) as d:
+        node = copy_of(d)
+        assert node.call_and_wait(lambda: (d["a"], d.get("a", timeout=9), list(d))) == (1, 1, ["a"])
+        assert not node.is_readable
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_paused_node_can_be_read():
+    """Even if it was restarted without a majority."""
+    with Cluster() as nodes:
+        nodes[0]["a"] = 1
+        nodes[0].barrier()
+        nodes.partition()
+        nodes[0].close()
+        nodes.restart(0)
+        nodes.pause(0)
+        assert nodes[0]["a"] == 1
