@@ -30,6 +30,7 @@ DONE = {
     "services": "one is draining: +10.0.0.2:25 draining",
     "job_queue": "40 jobs, 40 done, including job 1, whose first worker has gone",
     "settings": "in maintenance: False",
+    "state_machine": r"after its restart, node 0 has \['ann', 'bob', 'eve', 'joe'\]",
     "transfer": r"\d+ transfers were made, \d+ refused, and the sum is 100\.00",
     "unique_ids": "7500 numbers on 3 nodes, 7500 of them different",
 }

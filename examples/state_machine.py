@@ -1,0 +1,97 @@
+"""Replicate a class of your own, as with hashicorp/raft's FSM or PySyncObj's `@replicated`.
+
+A stream is the log: it gives all commands one order, and each replica applies them to its own object. Now and then, a
+replica stores a snapshot and deletes the commands before it. A replica that is new or behind restores that snapshot.
+Commands, results and snapshots must be values that the dict can store, of at most 4 MiB by default.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Any, Protocol
+
+from replidict import ReplicatedDict, Transaction
+from replidict.testing import Cluster
+
+
+class StateMachine(Protocol):
+    """`apply` runs on every replica, so it must be deterministic. To refuse a command, return a result: don't raise."""
+
+    def apply(self, command: Any, /) -> Any: ...
+    def snapshot(self) -> Any: ...
+    def restore(self, state: Any, /) -> None: ...
+
+
+class Replica:
+    """Runs a state machine on one node. Give each replica its own `name`, and keep that name after a restart."""
+
+    def __init__(self, d: ReplicatedDict[str, Any], name: str, machine: StateMachine, max_log: int = 1000) -> None:
+        self._d = d.sub("machine/")
+        self._log = self._d.stream("log/")
+        self._name = name
+        self._machine = machine
+        self._max_log = max_log
+        self._applied = 0
+        self._results: dict[str, Any] = {}  # each replica's last result, in case a snapshot includes its command
+        self._mutex = threading.Lock()
+
+    def execute(self, command: Any) -> Any:
+        """Apply a command, and return its result. After `OutcomeUnknown`, the command may still be applied."""
+        with self._mutex:
+            if self._applied - self._d.get("compacted", 0) >= self._max_log:
+                self._compact()
+            self._log.append((self._name, command))
+            self._catch_up()
+            return self._results[self._name]
+
+    def read(self) -> Any:
+        """Return the state, including every command that has completed on any node."""
+        with self._mutex:
+            self._d.barrier()
+            self._catch_up()
+            return self._machine.snapshot()
+
+    def _catch_up(self) -> None:
+        entries = self._log.read(after=self._applied)  # first, so that the snapshot has any that were deleted
+        if self._d.get("compacted", 0) > self._applied:
+            self._applied, self._results, state = self._d["snapshot"]
+            self._machine.restore(state)
+        for number, (name, command) in entries:
+            if number > self._applied:
+                self._results[name] = self._machine.apply(command)
+                self._applied = number
+
+    def _compact(self) -> None:
+        def store_if_newer(t: Transaction[str, Any]) -> None:
+            if t.get("compacted", 0) < self._applied:
+                t["compacted"] = self._applied
+                t["snapshot"] = (self._applied, self._results, self._machine.snapshot())
+
+        self._d.transact(store_if_newer)
+        self._d.delete_many([f"log/{number:016}" for number, _ in self._log.read() if number <= self._applied])
+
+
+class Tickets:
+    def __init__(self) -> None:
+        self.buyers: list[str] = []
+
+    def apply(self, buyer: str) -> int:
+        self.buyers.append(buyer)
+        return len(self.buyers)
+
+    def snapshot(self) -> list[str]:
+        return list(self.buyers)
+
+    def restore(self, buyers: list[str]) -> None:
+        self.buyers = buyers
+
+
+if __name__ == "__main__":
+    with Cluster() as cluster:
+        replicas = [Replica(d, f"node {i}", Tickets(), max_log=2) for i, d in enumerate(cluster)]
+        print("ann gets ticket", replicas[0].execute("ann"))
+        cluster.kill(0)
+        for buyer in ("bob", "eve", "joe"):
+            print(buyer, "gets ticket", replicas[1].execute(buyer))
+        cluster.restart(0)
+        print("after its restart, node 0 has", Replica(cluster[0], "node 0", Tickets()).read())

@@ -1,0 +1,84 @@
+"""Runs `examples/state_machine.py` with a class that records its commands, so that a lost or repeated one shows."""
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from examples import state_machine
+from examples.state_machine import Replica, Tickets
+from replidict import OutcomeUnknown, ReplicatedDict
+from replidict.testing import Cluster, fail_next
+
+
+@pytest.fixture
+def single(tmp_path):
+    with ReplicatedDict(tmp_path / "data", timeout=60) as d:
+        yield d
+
+
+def test_each_command_is_applied_once_although_the_leader_is_killed():
+    """Two nodes sell tickets meanwhile. Each buyer gets the ticket that all replicas record, also the restarted one."""
+    with Cluster(timeout=60) as cluster, ThreadPoolExecutor(2) as threads:
+        replicas = [Replica(d, f"node {i}", Tickets(), max_log=5) for i, d in enumerate(cluster)]
+        leader = cluster.leader()
+        tickets = {"first": replicas.pop(leader).execute("first")}
+        sales = {f"buyer {n}": threads.submit(replicas[n % 2].execute, f"buyer {n}") for n in range(60)}
+        sales["buyer 5"].result()
+        cluster.kill(leader)
+        tickets |= {buyer: sale.result() for buyer, sale in sales.items()}
+        tickets["last"] = replicas[0].execute("last")
+        cluster.restart(leader)
+        replicas.append(Replica(cluster[leader], f"node {leader}", Tickets()))
+        assert sorted(tickets.values()) == list(range(1, 63))
+        assert [replica.read() for replica in replicas] == [sorted(tickets, key=tickets.get)] * 3
+
+
+def test_the_log_stays_short(single):
+    """A new replica gets the deleted commands from the snapshot."""
+    replica = Replica(single, "old", Tickets(), max_log=3)
+    for number in range(10):
+        replica.execute(number)
+        assert len(single.stream("machine/log/")) <= 3
+    assert Replica(single, "new", Tickets()).read() == list(range(10))
+
+
+def test_a_caller_gets_its_result_even_if_its_command_is_compacted_first(single, monkeypatch):
+    """Another replica deletes the command between its append and its application here."""
+    slow = Replica(single, "slow", Tickets())
+    fast = Replica(single, "fast", Tickets(), max_log=1)
+    catch_up = slow._catch_up
+
+    def overtaken():
+        fast.execute("bob")
+        fast.execute("eve")
+        catch_up()
+
+    monkeypatch.setattr(slow, "_catch_up", overtaken)
+    assert slow.execute("ann") == 1
+
+
+def test_an_older_snapshot_never_replaces_a_newer_one(single):
+    """The commands between the two are gone already."""
+    slow = Replica(single, "slow", Tickets())
+    fast = Replica(single, "fast", Tickets(), max_log=1)
+    slow.execute("ann")
+    fast.execute("bob")
+    fast.execute("eve")
+    slow._compact()
+    assert slow.read() == ["ann", "bob", "eve"]
+
+
+def test_a_command_with_an_unknown_outcome_does_not_confuse_the_next(single):
+    """The next command returns its own result."""
+    replica = Replica(single, "only", Tickets())
+    replica.execute("ann")
+    fail_next(single, OutcomeUnknown, applied=True)
+    with pytest.raises(OutcomeUnknown):
+        replica.execute("bob")
+    assert replica.execute("eve") == 3
+
+
+def test_it_is_short():
+    """A reader can take it in at once."""
+    assert len(Path(state_machine.__file__).read_text().splitlines()) < 100
