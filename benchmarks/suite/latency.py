@@ -33,7 +33,7 @@ def writes(what: str, client: Child, seconds: float, threads: int = 1) -> Row:
 
 
 def one_round(settings: Settings, single: Cluster, three: Cluster) -> Measured:
-    seconds = settings.pick(0.6, 0.1)
+    seconds = settings.pick(0.5, 0.1)
     yield writes("Single node", single.at("leader"), seconds)
     yield writes("Three nodes, on the leader", three.at("leader"), seconds)
     yield writes("Three nodes, on a follower", three.at("follower"), seconds)
