@@ -39,11 +39,12 @@ from replidict.api.locks import Held, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, all_counts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
-from replidict.api.transaction import Commit, Transaction, conflict
+from replidict.api.transaction import Commit, Transaction
 from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.copy import queries
+from replidict.copy.calls import is_current
 from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
 from replidict.machine.access.rights import Touch
@@ -604,9 +605,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         token = fence_of(fence, self._core)
         with Body(self._core) as body:
             yield body.transaction
-        if body.error is not None:
-            raise conflict(body.changed) from body.error
-        await self._driver.run(body.state.commit, seconds, token)
+        await self._driver.run(body.commit_once, seconds, token)
 
     @overload
     async def transact(
@@ -658,7 +657,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             await self._catch_up(False, None, timeout)
             answers = Answers() if core.copy.prefixes is not None else None
-            current = False  # whether the copy is known to include every write from before this call
+            current = is_current(core.copy)  # whether the copy includes every write from before this call
             while True:
                 with Body(core, answers) as body:
                     try:
@@ -668,12 +667,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
                         raise
-                    if not current and body.only_read:
+                    if body.must_catch_up(current):
                         await self._driver.run(body.catch_up, tries.seconds())
                         current = True
                         body.check()
                 if answers is not None and answers.missing is not None:
-                    if (changed := answers.changed_between_runs(body.state.reads)) is None:
+                    if (changed := body.slips or answers.changed_between_runs(body.state.reads)) is None:
                         await self._driver.run(answers.fetch, core.seconds(timeout), tries.is_late())
                         continue
                     keys = tuple(changed)
@@ -687,7 +686,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
                 answers = answers and Answers()
-                await waiter.run(tries.again(keys, body.state))
+                await waiter.run(tries.again(keys, body))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 

@@ -23,12 +23,13 @@ from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
-from replidict.api.transaction import Transaction, check_page, conflict
+from replidict.api.transaction import Transaction, check_page
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.archive.restoring import restore
 from replidict.archive.urls import upload_location
+from replidict.copy.calls import is_current
 from replidict.copy.effects import Row
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.errors import (
@@ -1417,9 +1418,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             core.run(Waiter.read_barrier, seconds)
         with Body(core, seconds=seconds) as body:
             yield body.transaction
-        if body.error is not None:
-            raise conflict(body.changed) from body.error
-        core.run(body.state.commit, seconds, token)
+        core.run(body.commit_once, seconds, token)
 
     def transact(
         self,
@@ -1433,12 +1432,15 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Retries use increasing backoff. After several conflicts on a key, the transaction acquires a lock, and
         all other calls to `transact` that use this key wait for that lock. `locks` lists it as
-        `replidict.transact KEY`.
+        `replidict.transact KEY`. It ends with the timeout, even if the function hangs.
 
         The function may run several times, so it should have no side effects except on `t`. Its writes are applied
         once. If the function raises an error, `transact` raises the same error, unless the function had read stale
         data. In that case, the function runs again. A read-only function is guaranteed to have seen every write that
         completed on any node before this call.
+
+        A function that reads a key through `t` and then writes it through the dict conflicts with itself. That gives a
+        warning, and `TransactionConflict` if it happens again.
 
         Args:
             function: Called with a `Transaction` and `args`.
@@ -1451,7 +1453,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             The result of the function.
 
         Raises:
-            TransactionConflict: Each attempt had a conflict with another write; nothing was written.
+            TransactionConflict: Each attempt had a conflict with another write; nothing was written through `t`.
             ReadTimeout: The function raised an error or wrote nothing, and no majority could be reached in time to
                 check whether it had read current data.
             LockLost, LeaseLost: The lock given as `fence`, or the lease of a written key, was lost; nothing was
@@ -1477,7 +1479,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         core.await_loaded()
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
-            current = False  # whether the copy is known to include all writes completed before this call
+            current = is_current(core.copy)  # whether the copy includes all writes completed before this call
             while True:
                 with Body(core, seconds=core.seconds(timeout)) as body:
                     try:
@@ -1487,7 +1489,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
                         raise
-                    if not current and body.only_read:
+                    if body.must_catch_up(current):
                         core.run(body.catch_up, tries.seconds())
                         current = True
                         body.check()
@@ -1500,7 +1502,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                waiter.run(tries.again(keys, body.state))
+                waiter.run(tries.again(keys, body))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 

@@ -1,52 +1,32 @@
-"""`Attempts`: decides when `transact` runs the body of a transaction again, and when it gives up.
-
-Of two conflicting transactions, the first to commit wins, and that is usually the one on the leader's node. To give
-the other nodes a chance, a transaction that has lost several times queues for a cluster-wide lock named after the
-conflicting key. Other calls to `transact` that depend on this key then queue as well. The locks are not needed
-for correctness.
+"""`Body` is one run of a transaction's body. `Attempts` decides when `transact` runs it again, and when it gives up.
 
 Rules:
 
-1. A process requests each lock only once, and its transactions take turns using the lock. The last one releases the
-   lock just before sending its writes. The release and the writes are usually in the same batch, so the next process
-   to acquire the lock already sees these writes.
-2. A transaction waits for locks for at most half of its remaining time, and then runs without them. The locks of a
-   dead process expire after `LOCK_TTL`.
-3. Several locks are acquired in the order of their names, to avoid deadlocks.
-4. After a conflict over a prefix or the whole dict, a transaction takes the lock `WHOLE`. Most tokens can neither take
-   nor see that. So it also takes a lock for each prefix that it has read and may write, which holds up only the
-   transactions that write there.
+1. After a conflict, the body runs again after a random pause, until the time or the attempts are used up.
+2. After `LOSSES` conflicts, the call waits for its turn instead (see `operations.turns`). So does a call whose keys
+   others are already taking turns at.
+3. A body that changes what it has read through the dict itself conflicts with itself, and each run repeats that write.
+   The first such run gives a warning, and the second ends the call.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Self
 
 from replidict.api.core import DictCore
-from replidict.api.locks import Held, acquire, withdraw
-from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
+from replidict.api.transaction import Transaction, TransactionState, conflict, named, running_body
 from replidict.copy.calls import NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.locks import LockSpec
 from replidict.copy.waiting import Steps, Waiter, on_write
-from replidict.errors import brief
+from replidict.errors import TransactionConflict, brief
 from replidict.machine import commands as cmd
-from replidict.machine.access.rights import (
-    TRANSACT_LOCK,
-    Access,
-    Touch,
-    is_prefix_lock,
-    lock_of,
-    lock_of_prefix,
-    outermost,
-    prefix_of_lock,
-)
-from replidict.machine.locks import EXCLUSIVE
+from replidict.machine.codec import decode_key
 from replidict.operations.arguments import warn_caller
 from replidict.operations.read_set import Changed
 from replidict.operations.remote_read_set import Answers, Unanswered
+from replidict.operations.turns import Turns
+from replidict.runtime.threads import in_node_thread
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
@@ -56,23 +36,15 @@ LOSSES = 3
 """The number of conflicts after which a transaction queues for a lock. If another transaction already holds the lock,
 one conflict is enough."""
 
-LOCK_TTL = 2.0
-"""Seconds until a dead process loses its lock, and until a stuck thread loses its turn."""
-
-ROUNDS = 3
-"""A process that acquires a lock gets this many turns per waiting transaction, and must then release the lock. A higher
-value saves messages, because handing the lock over within a process needs no network."""
-
-WHOLE = TRANSACT_LOCK
-"""The name of the lock for transactions that depend on the whole dict."""
-
-PREFIX_LOCKS_MAX = 8
-"""For how many prefixes one transaction takes locks (rule 4)."""
+USE_T = "In the body, write through t instead of d, and through t.sub(...) instead of a sub-dict"
 
 
 class Body:
     """The context manager around one run of a transaction's body. If the body raises an error after it has read
     stale data, the error is suppressed and kept in `error`."""
+
+    slips: tuple[Hashable, ...] = ()
+    """The keys and prefixes that the body has written to the dict itself, after it had read them (rule 3)."""
 
     def __init__(self, core: DictCore[Any, Any], answers: Answers | None = None, seconds: float | None = None) -> None:
         """A read that needs the node waits for up to `seconds`. With `answers`, it ends the body instead."""
@@ -103,20 +75,41 @@ class Body:
 
     def _notice_write(self, copy: DictCopy, prepared: Prepared) -> None:
         """Remember if the body changes keys directly. Locks change none, and `put` and `append` warn by themselves."""
-        operation = prepared.operation
-        changes_keys = operation.named_keys() or cmd.names_touched(operation, "prefix")
-        if changes_keys and copy is self.state.copy and prepared is not NOTHING:
+        if self._outer_notice is not None:
+            self._outer_notice(copy, prepared)
+        if copy is not self.state.copy or prepared is NOTHING or self.state.over:
+            return
+        keys, prefixes = _changed_by(prepared.operation)
+        if keys or prefixes:
             self._bypassed = True
+        if self._reads.has_read:
+            self.slips += tuple(filter(self._reads.depends_on, map(decode_key, keys)))
+            self.slips += tuple(f"{prefix}*" for prefix in prefixes if self._reads.depends_on_prefix(prefix))
+
+    @property
+    def slip(self) -> str:
+        """The beginning of a message about `slips`."""
+        return (
+            f"the transaction conflicts with itself, because its body read {named([*dict.fromkeys(self.slips)])} "
+            "through t, and then wrote there through the dict itself or in a nested transaction"
+        )
+
+    def own_conflict(self, keys: Sequence[Hashable], times: str = "once") -> TransactionConflict:
+        """Return the error for a body that has `slips`, and so conflicts on `keys`."""
+        text = f"{self.slip}. Those writes were made {times}, and the transaction's own were not. {USE_T}"
+        return conflict(keys, text)
 
     def may_be_stale(self) -> bool:
         """Whether the body has read data and that data still matches this node's copy. It may be stale nonetheless,
         because the copy may lag behind the leader."""
         return self._reads.has_read and not self._reads.stale()
 
-    @property
-    def only_read(self) -> bool:
-        """Whether the body has read something and written nothing."""
-        return self._reads.has_read and not self.state.has_writes
+    def must_catch_up(self, is_current: bool) -> bool:
+        """Whether the body's reads must be checked, because there is no commit that would do it. `is_current` says
+        whether the copy had every write from before the call when the body began."""
+        if self.state.has_writes or not self._reads.has_read:
+            return False
+        return not is_current or any(key in self._reads.keys for key in self.slips)
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Wait until it is known whether what the body has read is stale."""
@@ -126,6 +119,17 @@ class Body:
         """Abort the body if anything that it has read is stale."""
         if self._reads.stale():
             raise Changed
+
+    def commit_once(self, waiter: Waiter, seconds: float, fence: tuple[str, int] | None) -> Steps[None]:
+        """Commit a body that has ended and will not run again. Raises the errors of `TransactionState.commit`."""
+        if self.error is not None:
+            raise (self.own_conflict if self.slips else conflict)(self.changed) from self.error
+        try:
+            yield from self.state.commit(waiter, seconds, fence)
+        except TransactionConflict as error:
+            if self.slips:
+                raise self.own_conflict(error.keys) from None
+            raise
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         if running_body.get() is self.state:  # otherwise the body is ending in another context
@@ -155,31 +159,24 @@ def _is_changed(error: BaseException) -> bool:
     return isinstance(error, Changed) or (isinstance(error, BaseExceptionGroup) and error.split(Changed)[1] is None)
 
 
-class Line:
-    """This process's queue of transactions for one lock. Only the transaction at the front may use the lock."""
-
-    def __init__(self) -> None:
-        self.waiting: deque[Attempts] = deque()
-        self.held: Held | None = None
-        """The lock, or None if this process does not hold it."""
-        self.asking = False
-        """Whether the transaction at the front is waiting for another process to release the lock."""
-        self.turns = 0
-        """The number of turns left before this process must release the lock."""
-
-    def release(self) -> None:
-        """Release the lock without waiting."""
-        held = self.held
-        self.held = None
-        if held is not None:
-            withdraw(held)
+def _changed_by(operation: cmd.Operation) -> tuple[Sequence[bytes], list[str]]:
+    """Return the encoded keys and the prefixes that an operation may change."""
+    if isinstance(operation, cmd.Fenced):
+        return _changed_by(operation.operation)
+    if isinstance(operation, cmd.Transact):
+        return [key for write in operation.writes for key in write.named_keys()], []
+    return operation.named_keys(), cmd.names_touched(operation, "prefix")
 
 
 class Attempts:
-    """Decides whether one call to `transact` may try again, and queues for locks on its behalf.
+    """Decides whether one call to `transact` may try again, and waits until it may.
 
-    Use this as a context manager. At the end of the block, it leaves all queues.
+    Use this as a context manager. At the end of the block, it releases the call's locks.
     """
+
+    _turns: Turns | None = None  # created when it is first needed, which most calls never do
+    _takes_turns = True
+    _has_slipped = False
 
     def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
         """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
@@ -194,15 +191,13 @@ class Attempts:
         self._runs = 1
         self._conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
         self.waiter = waiter
-        self._wanted: set[str] = set()  # names of the locks to acquire before the next attempt
-        self._lines: dict[str, Line] = {}  # the queues that this transaction is in, by the name of the lock
-        self._queues = True  # whether to queue for locks; False once the wait for a lock has timed out
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._leave()
+        if self._turns is not None:
+            self._turns.leave()
 
     def seconds(self) -> float:
         """How long this attempt may wait for its writes to commit, in seconds."""
@@ -213,112 +208,61 @@ class Attempts:
         return self._clock() >= self._deadline
 
     def before_commit(self, state: TransactionState) -> None:
-        """Called just before the writes are sent. Releases each lock that has no turns left or no other waiter in this
-        process.
+        """Called just before the writes are sent.
 
-        Raises `TransactionConflict` if other transactions hold locks for its keys and a retry is allowed. Also
-        raises it if this is a retry and the deadline has passed. `again` then decides whether to give up.
+        Raises `TransactionConflict` if it is the turn of other transactions, and a retry is allowed. Also raises it if
+        this is a retry and the deadline has passed. `again` then decides whether to give up.
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
-        if self._queues and self._runs != self._most:
-            others = self._locked(state.reads.keys)
-            prefix_locks = self._prefix_locks_over(state)
-            self._wanted.update(prefix_locks)
-            if others is not None or prefix_locks:
-                raise conflict(others or [])
-        for line in self._lines.values():
-            line.turns -= 1
-            if line.turns <= 0 or len(line.waiting) == 1:
-                line.release()
+        if self._copy.lock_names and self._runs != self._most and (turns := self._own_turns()) is not None:
+            locked = turns.locked(state.reads.keys)
+            prefix_locks = turns.locked_prefixes(state.writes)
+            turns.wanted.update(prefix_locks)
+            if locked is not None or prefix_locks:
+                raise conflict(locked or [])
+        if self._turns is not None:
+            self._turns.before_writes()
 
-    def again(self, keys: Sequence[Hashable], state: TransactionState) -> Steps[None]:
+    def again(self, keys: Sequence[Hashable], body: Body) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
         conflict was over the whole dict.
 
-        Raises `TransactionConflict` if no time or no attempts are left.
+        Raises `TransactionConflict` if no time or no attempts are left, or if the body keeps conflicting with itself.
         """
         pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
-        if self._runs == self._most or self._clock() + pause >= self._deadline:
+        is_last = self._runs == self._most or self._clock() + pause >= self._deadline
+        if body.slips:
+            self._report_slip(keys, body, is_last)
+        if is_last:
             within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
             attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
-            raise conflict(keys, f"so it was in {attempts}{within}, and nothing was written")
-        if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
-            access = self._copy.access
-            names = map(lock_of, keys) if keys else [WHOLE, *self._prefix_locks_for(state)]
-            self._wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
+            written = "only the body's writes to the dict itself were made" if self._has_slipped else None
+            raise conflict(keys, f"so it was in {attempts}{within}, and {written or 'nothing was written'}")
+        turns = self._own_turns()
+        if turns is not None and (self._runs >= LOSSES or turns.locked(keys) is not None):
+            turns.want(keys, body.state.reads)
         self._runs += 1
         self._conflict = keys
-        if not self._queues or not self._wanted:
+        if turns is None or not turns.wanted:
             yield pause
-            return
-        until = self._clock() + self.seconds() / 2
-        if self._wanted != self._lines.keys():
-            self._leave()
-        for name in sorted(self._wanted):
-            if not (yield from self._take(name, until)):
-                self._queues = False
-                self._leave()
-                return
+        elif not (yield from turns.take()):
+            self._takes_turns = False
+            turns.leave()
 
-    def _take(self, name: str, until: float) -> Steps[bool]:
-        """Wait for a lock, with `until` as the deadline. Returns whether it is now this transaction's turn."""
-        line = self._lines.setdefault(name, self._copy.locks.lines.setdefault(name, Line()))
-        if self not in line.waiting:
-            line.waiting.append(self)
-        while (first := line.waiting[0]) is not self:
-            left = until - self._clock()
-            if left <= 0:
-                return False
-            asking = line.asking
-            woken = yield min(left, LOCK_TTL)
-            if not (woken or asking or line.asking) and left > LOCK_TTL and first in line.waiting:
-                line.waiting.remove(first)  # the thread of `first` is stuck or was interrupted
-        if line.held is None:
-            spec = LockSpec(name, LOCK_TTL, False, EXCLUSIVE, "")
-            seconds = max(until - self._clock(), 0.0)
-            line.asking = True
-            try:
-                line.held = yield from acquire(self.waiter, None, spec, seconds)
-            finally:
-                line.asking = False
-            line.turns = ROUNDS * len(line.waiting)
-        return line.held is not None
-
-    def _locked(self, keys: Iterable[Hashable]) -> list[Hashable] | None:
-        """Return the keys whose locks are held by other transactions, according to this node's copy. The list is empty
-        if only the lock `WHOLE` is held. Returns None if none of these locks is held."""
-        locks = self._copy.lock_names
-        if not locks:
+    def _own_turns(self) -> Turns | None:
+        """Return the call's locks, or None if it runs without any. A nested call might wait for the outer one."""
+        outer = running_body.get()
+        is_nested = outer is not None and not outer.over and outer.copy is self._copy
+        if is_nested or not self._takes_turns or in_node_thread():
             return None
-        found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
-        return found if found or (WHOLE in locks and WHOLE not in self._lines) else None
+        if self._turns is None:
+            self._turns = Turns(self.waiter, self._deadline)
+        return self._turns
 
-    def _prefix_locks_for(self, state: TransactionState) -> list[str]:
-        """Return the names of the locks for the prefixes that a transaction has read and may write (rule 4)."""
-        access = self._copy.access
-        read = [""] if state.reads.whole else [each.prefix for each in state.reads.ranges]
-        writable = outermost(read) if access is None else Access(access.name, (), access.write).visible(*read)
-        return [lock_of_prefix(prefix) for prefix in writable[:PREFIX_LOCKS_MAX] if prefix]
-
-    def _prefix_locks_over(self, state: TransactionState) -> list[str]:
-        """Return the names of the locks that others hold for prefixes under which a transaction writes (rule 4)."""
-        found = []
-        for name in filter(is_prefix_lock, [*self._copy.lock_names]):
-            prefix = prefix_of_lock(name)
-            if name not in self._lines and any(type(key) is str and key.startswith(prefix) for key in state.writes):
-                found.append(name)
-        return found
-
-    def _leave(self) -> None:
-        """Leave all queues. Wakes the next transaction in each queue, or releases the lock if there is none."""
-        while self._lines:
-            name, line = next(iter(self._lines.items()))
-            if self in line.waiting:
-                line.waiting.remove(self)
-            del self._lines[name]
-            if line.waiting:
-                line.waiting[0].waiter.wake()
-            else:
-                self._copy.locks.lines.pop(name, None)
-                line.release()
+    def _report_slip(self, keys: Sequence[Hashable], body: Body, is_last: bool) -> None:
+        """Warn of a body that has conflicted with itself, or raise an error if it won't run again (rule 3)."""
+        if self._has_slipped or is_last:
+            raise body.own_conflict(keys, "twice" if self._has_slipped else "once")
+        self._has_slipped = True
+        warn_caller(f"{body.slip}. That write was made, and is made again if the next run repeats it. {USE_T}")

@@ -227,12 +227,14 @@ def conflict(
 ) -> TransactionConflict:
     """Return the error for a conflict on `keys`. No keys means a conflict on a prefix or the whole dict. The message
     ends with `then`."""
-    if keys:
-        what = ", ".join(brief(key) for key in keys[:SHOWN])
-        what += f" and {len(keys) - SHOWN} more" if len(keys) > SHOWN else ""
-    else:
-        what = "the dict or prefix, which the transaction counted or iterated over,"
+    what = named(keys) or "the dict or prefix, which the transaction counted or iterated over,"
     return TransactionConflict(f"{what} changed since the transaction read it: {then}", tuple(keys))
+
+
+def named(keys: Sequence[Hashable]) -> str:
+    """Return the first few keys, for a message."""
+    first = ", ".join(brief(key) for key in keys[:SHOWN])
+    return f"{first} and {len(keys) - SHOWN} more" if len(keys) > SHOWN else first
 
 
 # -- transaction ------------------------------------------------------------------------------------------------------
@@ -241,8 +243,8 @@ def conflict(
 #
 # Rules:
 #
-# 1. All reads of a body are consistent with each other. If another write has changed a key that the body had read, the
-#    next read raises `Changed`, which aborts the body.
+# 1. All reads of a body are consistent with each other. A read that would show another state than the earlier ones
+#    raises `Changed`, which aborts the body.
 # 2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
@@ -256,7 +258,8 @@ class TransactionState:
         self.copy = copy
         self.keyspace = keyspace.whole
         self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Typing(Any))
-        self.reads = ReadSet(self.keyspace) if copy.prefixes is None else RemoteReadSet(copy, self.keyspace)
+        is_full = copy.prefixes is None
+        self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
         self.writes = OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""

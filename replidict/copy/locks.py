@@ -26,6 +26,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from enum import Enum
 from functools import partial
+from math import inf
 from types import MethodType
 from typing import Any, NamedTuple, Protocol
 
@@ -53,6 +54,9 @@ from replidict.runtime.threads import SetOnce, in_node_thread, start_program_thr
 from replidict.status import LockInfo
 
 logger = Logger(__name__)
+
+CHECK_INTERVAL = 0.05
+"""The least time between two runs of `LockRequests.checks`, in seconds."""
 
 
 class Spec(Protocol):
@@ -236,7 +240,11 @@ class LockRequests:
         """The owners that were garbage-collected before their locks were released."""
         self.lines: dict[str, Any] = {}
         """Maps the name of each lock to a `Line`: the transactions of this process that use the lock or are waiting for
-        it (see `api.transact`)."""
+        it (see `operations.turns`)."""
+        self.checks: dict[Callable[[], object], None] = {}
+        """Functions that end the turns of transactions that are past their deadlines. The node's thread calls them
+        regularly: while a lock is held, it takes a step at least for each renewal of the lease."""
+        self._next_check = -inf
         self.workers: dict[Hashable, int] = {}
         """The ids of the workers that have failed to decode a job (see `JobRequest.pass_on`)."""
         self.holder = holder_at(consensus.address)
@@ -384,7 +392,12 @@ class LockRequests:
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Release locks whose `Held` was garbage-collected, and log a warning: the program may still rely on them."""
+        """Run the `checks`. Release locks whose `Held` was garbage-collected, and log a warning: the program may still
+        rely on them."""
+        if self.checks and (now := self._consensus.clock()) >= self._next_check:
+            self._next_check = now + CHECK_INTERVAL
+            for check in [*self.checks]:
+                check()
         while self.dropped:
             request = self._requests.get(self.dropped.popleft().number)
             if request is not None:

@@ -7,17 +7,21 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
+from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from replidict.copy.key_ranges import PAUSES
 from replidict.errors import HistoryLost
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import KeyChange, Removal
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.fork_hooks import process_id
+from replidict.runtime.gil import pause
 from replidict.runtime.long_work import paced
+from replidict.runtime.threads import in_node_thread
 
 # -- watcher wakeups --------------------------------------------------------------------------------------------------
 #
@@ -60,7 +64,8 @@ class Interest:
         return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
 
 
-def _place_of(change: KeyChange) -> Hashable:
+def place_of(change: KeyChange) -> Hashable:
+    """Return the place of the key that has changed (see `machine.equality`)."""
     key = change.stored_key
     return key if isinstance(key, str) else canonical_key(key)
 
@@ -138,7 +143,7 @@ class Waiters:
         for change in paced(changes):
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
-            key = _place_of(change)
+            key = place_of(change)
             if self._of_key and key in self._of_key:
                 self._mark(self._of_key.pop(key), number)
             if self._of_prefix and type(key) is str:
@@ -254,6 +259,28 @@ class History:
         """Whether the history has a change to an encoded key after this revision."""
         pieces = map(self.piece, range(self.find(after), self.end))
         return any(change.key == key and change.revision > after for piece in pieces for change in piece)
+
+    def changes_after(self, revision: int, most: float = inf) -> list[KeyChange] | None:
+        """Return all changes after a revision that readers can see, in order. Returns None if some were dropped or have
+        not been added yet, or if there are more than `most`."""
+        is_installing = self._machine.settled < 0  # a snapshot replaces the keys before it sets the revision
+        if is_installing or not self._reaches(self._machine.revision):
+            return None
+        found: list[KeyChange] = []
+        for piece in map(self.piece, range(self.find(revision), self.end)):
+            first = bisect_right(piece, revision, key=attrgetter("revision"))
+            if len(found) + len(piece) - first > most:
+                return None
+            found += piece[first:]
+        return found if revision >= self.oldest else None  # check last: `oldest` is updated before a piece is dropped
+
+    def _reaches(self, revision: int) -> bool:
+        """Whether the changes up to a revision have been added. Waits briefly if the node's thread is about to."""
+        for _ in range(PAUSES):
+            if self.newest >= revision or in_node_thread():
+                break
+            pause()
+        return self.newest >= revision
 
     def lost(self, revision: int) -> HistoryLost:
         """Return the error for a reader at this revision, whose next changes were dropped."""
@@ -446,11 +473,11 @@ class Cursor:
                     raise self._lost()
                 for start in range(at, len(piece)):
                     revision = piece[start].revision
-                    if revision > past and covers(_place_of(piece[start])):
+                    if revision > past and covers(place_of(piece[start])):
                         stop = start + 1
                         while stop < len(piece) and piece[stop].revision == revision:
                             stop += 1
-                        changes = [change for change in piece[start:stop] if covers(_place_of(change))]
+                        changes = [change for change in piece[start:stop] if covers(place_of(change))]
                         return Found(revision, changes, number, start, stop)
                 number = number + 1
                 at = 0

@@ -25,9 +25,8 @@ from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import ReplidictError, counted
 from replidict.machine.access.rights import Touch
 from replidict.machine.codec import decode_key
-from replidict.machine.key_range import range_after
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
-from replidict.machine.transactions import summaries
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.read_set import Changed, ReadSet, is_storable
 
@@ -87,7 +86,7 @@ class RemoteReadSet(ReadSet):
     """A `ReadSet` for a partial copy."""
 
     def __init__(self, copy: DictCopy, keyspace: Keyspace) -> None:
-        super().__init__(keyspace)
+        super().__init__(keyspace, None)
         self._copy = copy
         self._needs_node = False  # rule 1
         self._has_caught_up = False
@@ -95,7 +94,9 @@ class RemoteReadSet(ReadSet):
     @override
     def stale(self) -> bool:
         """Once the node is needed, this only says what it has reported."""
-        return self.changed is not None if self._needs_node else super().stale()
+        if self._needs_node and self._outdated is None:
+            return self.changed is not None
+        return super().stale()
 
     @override
     def explains_error(self) -> bool:
@@ -109,7 +110,7 @@ class RemoteReadSet(ReadSet):
         self._has_caught_up = True
         if not self._needs_node:
             yield from super().catch_up(waiter, seconds)
-        elif self.changed is None:
+        elif not self.stale():
             self._note((yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)))
 
     @override
@@ -125,12 +126,12 @@ class RemoteReadSet(ReadSet):
         if (seen := self._seen.get(key)) is not None:
             return None if isinstance(seen, bytes) else seen
         self._needs_node = True
-        is_checked = not is_copied and len(self._seen) <= FEW
         if is_copied:
             revision, item = within_a_step(machine, lambda: machine.find(key))
             is_exact = revision == machine.revision
         else:
-            answer = self._checked(Find([encoded])) if is_checked else self._keyspace.ask(Find([encoded]))
+            is_checked = len(self._seen) <= FEW and self._outdated is None
+            answer = self._checked([encoded]) if is_checked else self._keyspace.ask(Find([encoded]))
             revision = answer.revision
             item = next(iter(answer.rows), None)
             is_exact = True
@@ -148,7 +149,7 @@ class RemoteReadSet(ReadSet):
     def count(self, present: Mapping[Hashable, bool]) -> int:
         added = sum(there - (self.find(key) is not None) for key, there in present.items())
         self._needs_node = True
-        count = self._checked(Find([])).count
+        count = self._confirmed().count
         self.ranges = {}
         self.whole = True
         return count + added
@@ -158,18 +159,15 @@ class RemoteReadSet(ReadSet):
         if prefix or limit is not None:
             self._needs_node = self._needs_node or not self._copy.copies(prefix)
             return super().page(prefix, after, limit, reverse)
-        items = self.everything("")
-        return [(key, items[key]) for key in sorted(range_after("", after, reverse).among(items), reverse=reverse)]
+        return self._page_of_copy(after, reverse)
 
     @override
     def _copy_all(self) -> Mapping[Hashable, Item]:
         self._needs_node = True
         revision, items = self._keyspace.fetch_all()
-        if self.has_read and revision != self.revision:
-            keys = self._changed_keys(items.get)
-            if keys or self.whole or (self.ranges and summaries(items, self.ranges) != [*self.ranges.values()]):
-                self.changed = keys
-                raise Changed
+        if revision != self.revision and (changed := self._compare_with(items, revision)) is not None:
+            self.changed = changed
+            raise Changed
         self.revision = revision
         self.ranges = {}
         return items
@@ -179,27 +177,35 @@ class RemoteReadSet(ReadSet):
         if not self._needs_node:
             super()._confirm()
         else:
-            self._checked(Find([]))
+            self._confirmed()
 
     @override
-    def _compare(self) -> list[Hashable] | None:
-        return None if self._needs_node else super()._compare()
+    def _confirm_range(self, keys: KeyRange) -> None:
+        if not self._needs_node:
+            super()._confirm_range(keys)
+        else:
+            self._confirmed()
 
-    def _checked(self, query: Find) -> Answer:
-        """Return the answer to a query, or raise `Changed` if it doesn't fit the earlier reads."""
-        if self.changed is None:
-            answer = self._keyspace.ask(Find(query.keys, self._expected() if self.has_read else None))
-            if self._note(answer):
+    def _confirmed(self) -> Answer:
+        """Have the node check the reads so far, and return its answer. Raises `Changed` if they are outdated."""
+        if not self.stale():
+            answer = self._checked([])
+            if not self.stale():
                 return answer
         raise Changed
 
-    def _note(self, answer: Answer) -> bool:
-        """Record whether the earlier reads were still valid at the revision of an answer, and return that."""
+    def _checked(self, keys: list[bytes]) -> Answer:
+        """Ask the node for these encoded keys, and have it check the reads so far."""
+        answer = self._keyspace.ask(Find(keys, self._expected() if self.has_read else None))
+        self._note(answer)
+        return answer
+
+    def _note(self, answer: Answer) -> None:
+        """Record whether the earlier reads were still valid at the revision of an answer."""
         if answer.changed is None:
             self.revision = answer.revision
         else:
-            self.changed = [*map(decode_key, answer.changed)]
-        return answer.changed is None
+            self._outdated = [*map(decode_key, answer.changed)]
 
     def _expected(self) -> Expected:
         if self.whole or not all(map(is_storable, self.ranges)):

@@ -38,7 +38,7 @@ from replidict.operations.read_set import ReadSet
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until
-from tests.support.concurrency import in_threads
+from tests.support.concurrency import in_threads, meanwhile
 from tests.support.internals import copy_of
 
 T = Transaction[Any, Any]
@@ -150,18 +150,18 @@ def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
 
 
 def test_no_body_sees_two_moments(d: Dict) -> None:
-    """A read ends the body at once if an earlier read is out of date, even if the body catches `Exception`."""
+    """A read ends the body at once if it doesn't fit the earlier reads, even if the body catches `Exception`."""
     reads: list[Callable[[T], object]] = [
-        lambda t: t["b"], lambda t: t["a"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.pop("b"),
+        lambda t: t["b"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.scan("c"),
+        lambda t: t.pop("b"),
     ]  # fmt: skip
     firsts: list[Callable[[T], object]] = [lambda t: t["a"], len]
-    pairs = list(itertools.product(firsts, reads))
-    if not copy_of(d).copies("a"):
-        del pairs[1]  # the same key is not read through the node again
-    for first, second in pairs:
+    for first, second in itertools.product(firsts, reads):
+        d["c"] = 3
         with pytest.raises(TransactionConflict), d.transaction() as t:
             first(t)
-            d["a"] = d["a"] + 1
+            d.update(a=1, b=2)
+            del d["c"]
             with suppress(Exception):
                 second(t)
             pytest.fail("the body went on")
@@ -195,7 +195,7 @@ def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
     """If a body catches even `BaseException` and goes on, the transaction still conflicts at the end."""
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["a"] == 1
-        d["a"] = 2
+        d.update(a=2, b=3)
         try:
             _ = t["b"]
         except BaseException:  # noqa: BLE001 -- what a careless body does
@@ -219,7 +219,7 @@ def test_a_body_runs_again_after_a_conflict(d: Dict) -> None:
         value: int = t["a"] + by
         runs.append(value)
         if len(runs) < 4:
-            d["a"] = d["a"] + 10
+            meanwhile(d.increment, "a", 10)
         t["b"] = value
         return value
 
@@ -235,7 +235,7 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
     def body(t: T) -> None:
         runs.append(t["a"])
         if len(runs) == 1:
-            d["a"] = 0
+            meanwhile(d.set, "a", 0)
             raise ZeroDivisionError
         t["b"] = "done"
 
@@ -308,7 +308,7 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
 
     def body(t: T) -> None:
         runs.append(t["a"])
-        d["a"] = d["a"] + 1
+        meanwhile(d.increment, "a")
         t["b"] = 0
 
     with pytest.raises(TransactionConflict, match="in all 3 attempts") as caught:
@@ -335,7 +335,7 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
     def body(t: T) -> None:
         runs.append(t["a"])
         if len(runs) == 1:
-            d["a"] = 5
+            meanwhile(d.set, "a", 5)
         t["b"] = 0
 
     with pytest.raises(TransactionConflict, match=r"in all 2 attempts within 60 s, and nothing was written"):
@@ -566,7 +566,7 @@ def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
 
 def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions of one process wait together for a lock of another one, however long that takes."""
-    monkeypatch.setattr("replidict.api.transact.LOCK_TTL", 0.3)
+    monkeypatch.setattr("replidict.operations.turns.LOCK_TTL", 0.3)
     d["a"] = 0
 
     def hold() -> None:
@@ -594,7 +594,7 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     def stay(t: T) -> None:
         runs.append(t["a"])
         if len(runs) <= LOSSES:
-            d["a"] = 5
+            meanwhile(d.set, "a", 5)
             t["b"] = 0
         else:
             over.wait(60)
@@ -645,3 +645,57 @@ def test_writes_beside_a_transaction_are_not_warned_of(d, tmp_path):
     with ReplicatedDict(tmp_path / "other", timeout=60) as other, d.transaction(), d.lock("l"):
         other["c"] = 1
     assert d == {"attempts": 1, "a": 1, "b": 1}
+
+
+SLIPS: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
+    "key": (lambda t: t["a"], lambda d: d.increment("a")),
+    "nested": (lambda t: t["a"], lambda d: d.transact(lambda t: t.increment("a"))),
+    "range": (lambda t: t.scan("a"), lambda d: d.increment("a")),
+    "whole": (len, lambda d: d.increment("a")),
+}
+"""What a body reads through its transaction, and how it then adds 1 to "a" by a slip."""
+
+
+@pytest.mark.parametrize("face", ["threads", "coroutines"])
+def test_a_body_that_conflicts_with_itself_runs_only_twice(d, face):
+    """The first run gives a warning that names the slip. After the second, the error says what was written."""
+    for read, slip in SLIPS.values():
+        d["a"] = 0
+
+        def body(t, read=read, slip=slip):
+            read(t)
+            slip(d)
+            t["b"] = 0
+
+        with (
+            pytest.warns(UserWarning, match="conflicts with itself, because its body read 'a'") as warned,
+            pytest.raises(TransactionConflict, match="Those writes were made twice"),
+        ):
+            transact(face, d, body, 60)
+        assert d == {"a": 2, "b": 2} and len(warned) == 1
+
+
+def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
+    """That includes a transaction that runs only once, and one that writes nothing itself."""
+    d = replidict_dict
+    d["p/a"] = 0
+    with pytest.raises(TransactionConflict, match="Those writes were made once"):
+        d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=1)
+    with pytest.raises(TransactionConflict, match=r"read 'p/\*' .* were made once"), d.transaction() as t:
+        t["b"] = t["p/a"]
+        d.sub("p/").clear()
+
+
+def test_a_write_before_the_read_is_no_slip(replidict_dict):
+    """Neither is a nested transaction that only reads the key, however often others cause a conflict."""
+    d = replidict_dict
+
+    def body(t):
+        d.setdefault("a", 0)
+        t["b"] = t["a"]
+        d.transact(lambda inner: inner.set("c", inner["a"]))
+        if t["b"] <= LOSSES:
+            meanwhile(d.increment, "a")
+
+    d.transact(body, timeout=3600)  # in the last run, the nested call must not wait for the outer one's lock
+    assert d["b"] == LOSSES + 1

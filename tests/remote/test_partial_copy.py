@@ -34,6 +34,7 @@ from replidict.remote.partial_copy import PartialCopy
 from replidict.server.feeds import chunks
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
+from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of, runner_of
 
 ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no share=True")
@@ -312,7 +313,7 @@ async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_confli
 
     async def body(t):
         read(t)
-        await a.increment("flags/a")
+        await meanwhile(a.increment, "flags/a")
         t["name"] = t["users/1"]
 
     with pytest.raises(TransactionConflict, match="in all 3 attempts"):

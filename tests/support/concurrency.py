@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import os
 import select
 import signal
@@ -9,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from typing import Any
 
 
@@ -17,6 +20,13 @@ def in_threads(*targets: Callable[[], object]) -> None:
     with ThreadPoolExecutor(len(targets)) as pool:
         for running in [pool.submit(target) for target in targets]:
             running.result()
+
+
+def meanwhile(write: Callable[..., Any], *arguments: object) -> Any:
+    """In the body of a transaction, make a write that counts as somebody else's. Await it if `write` is async."""
+    if inspect.iscoroutinefunction(write):
+        return asyncio.create_task(write(*arguments), context=Context())
+    return Context().run(write, *arguments)
 
 
 def raised_by(call: Callable[[], object]) -> type[BaseException] | None:

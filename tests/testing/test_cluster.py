@@ -30,6 +30,7 @@ from replidict.machine import commands as cmd
 from replidict.testing import Cluster, fail_next, steal_lock
 from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until
+from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of
 from tests.support.pages import python_blocks
 
@@ -247,11 +248,10 @@ def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
 
 def test_a_transaction_that_conflicts_runs_out_of_time(c: Cluster) -> None:
     """The time by which a test advances the clock counts towards the timeout of all attempts together."""
-    runs = []
 
     def body(t: Transaction[str, int]) -> None:
         t["n"] = t.get("n", 0) + 1
-        runs.append(c[0].set("n", 0))
+        meanwhile(c[0].set, "n", 0)
         c.clock.advance(300)
 
     with pytest.raises(TransactionConflict, match="all 2 attempts"):
