@@ -20,11 +20,14 @@ Rules:
 7. If a lease in use expires, that is logged. If a pause of this process is the cause, the log and the errors say so.
 8. A renewal and its answer may be stuck behind large values on their way to and from the node's process. So if the
    answer is overdue, the node is also asked to renew the leases itself. A repeated renewal does no harm.
+9. A twin of this process may be using a lease from an earlier era (see `remote.eras`). The locks that are on such a
+   lease keep it, but new ones get another. Once it is idle, it is left to expire, and is never revoked.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import count
 from math import ceil, inf
 from typing import TypeAlias
@@ -84,8 +87,10 @@ callback is called once with the reason, in the thread that notices the loss."""
 class HeldLease:
     """A lease that this process holds or has requested. `granted` is set once the cluster has granted it."""
 
-    def __init__(self, lease: int, ttl: float, users: Users) -> None:
+    def __init__(self, lease: int, ttl: float, users: Users, era: object = None) -> None:
         self.id = lease
+        self.era = era
+        """The era in which the lease was requested (rule 9)."""
         self.ttl = ttl
         self.users = users
         self.count_from(-inf)
@@ -133,7 +138,8 @@ class HeldLeases:
         first = consensus.rng.getrandbits(62)
         self.ids = range(first, first + IDS)
         """The range from which this process takes its lease ids (rule 6)."""
-        self._next_id = count(first).__next__
+        self._next_id: Callable[[], int] = count(first).__next__
+        self._era: Callable[[], object] = do_nothing
         self._dead: list[range] = []  # the ranges of the processes that are known to be dead
         self._ending: set[int] = set()  # their leases that this process has begun to end
         self._lost_to_pause = -inf, ""  # when a lease was last lost because of a pause, and the reason
@@ -146,6 +152,11 @@ class HeldLeases:
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
         """Set when a lease gains a user and now needs renewing before `due`. Any thread may set it."""
+
+    def expect_twins(self, era: Callable[[], object]) -> None:
+        """Follow rule 9, and draw each id anew instead of counting. `era` returns the present era."""
+        self._era = era
+        self._next_id = partial(self._consensus.rng.getrandbits, 62)
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -162,7 +173,8 @@ class HeldLeases:
 
         If the node has stopped, raises the error that stopped it.
         """
-        lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing})
+        era = self._era()  # before the id, so that a twin that has the same id also has the same era
+        lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing}, era)
 
         def answered() -> None:
             lease.asked = None
@@ -199,7 +211,11 @@ class HeldLeases:
         ahead of all later writes.
         """
         lease = self._shared.get(ttl)
-        if lease is not None and (lease.users or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * ttl):
+        if (
+            lease is not None
+            and lease.era is self._era()
+            and (lease.users or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * ttl)
+        ):
             lease.users[number] = tell
             if not lease.why or lease.users.pop(number, None) is None:
                 if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
@@ -210,9 +226,9 @@ class HeldLeases:
         return lease
 
     def drop_user(self, lease: HeldLease | None, number: int) -> None:
-        """Remove a lock from the users of this lease, or of every shared lease if `lease` is None. A lease without
-        users is not renewed, and expires. If its request has not been sent yet, that is dropped."""
-        for each in list(self._shared.values()) if lease is None else [lease]:
+        """Remove a lock from the users of this lease, or of every lease if `lease` is None. A lease without users
+        is not renewed, and expires. If its request has not been sent yet, that is dropped."""
+        for each in list(self._held.values()) if lease is None else [lease]:
             each.users.pop(number, None)
             if (asked := each.asked) is not None and not asked.sent and not each.users:
                 self.revoke(each, "nobody waited for it")
@@ -275,16 +291,21 @@ class HeldLeases:
         `revoke` is False if the log has already ended the lease."""
         reason = _why(lease, why)
         has_keys = OWNER in lease.users
+        is_left_to_twins = self._is_left_to_twins(lease)
         if lease.id in self._held:
             lease.expired = True
             lease.was_paused = reason is not why
             if lease.was_paused and lease.users:
                 self._lost_to_pause = self._consensus.clock(), reason
         if self._forget(lease, reason):
-            if revoke:
+            if revoke and not is_left_to_twins:
                 self.end([lease.id])
             if has_keys:  # each lock logs its own loss
                 logger.warning("the lease %d of %g s is lost, and so are its keys: %s", lease.id, lease.ttl, reason)
+
+    def _is_left_to_twins(self, lease: HeldLease) -> bool:
+        """Whether a lease must not be revoked (rule 9)."""
+        return not lease.users and lease.era is not self._era()
 
     def result_of(self, write: Write) -> cmd.Result:
         """Return the result of a write that is done, or raise its error. The cluster doesn't know why a lease or a lock
@@ -340,10 +361,11 @@ class HeldLeases:
         # threads print tracebacks for these errors.
         end_daemons_quietly()
         self._closing = True
-        if leases := list(self._held):
+        if held := list(self._held.values()):
+            own = [lease.id for lease in held if not self._is_left_to_twins(lease)]
             self.stop("the dict was closed")
             done = Latch()
-            self.end(leases, done.set)
+            self.end(own, done.set)  # even if there are none, because this also waits for the releases before it
             done.wait(seconds)
 
     # -- node's thread -------------------------------------------------------------------------------------------------

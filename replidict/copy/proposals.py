@@ -26,6 +26,8 @@ Rules:
     left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch.
     A write that ends a job is never refused, because the job would run again and add to the load. Like the release of
     a lock, it keeps its place, so that it doesn't overtake what the job has written.
+11. A twin of this process may be using a session from an earlier era (see `remote.eras`), and would take the results of
+    new batches for its own. So the batches in flight are settled, and then the session is closed and replaced.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, takewhile
 from math import inf
 from operator import attrgetter
 from typing import NamedTuple, get_args
@@ -229,10 +231,14 @@ class Proposals:
         self._sequence = 0
         self._session: int | None = None
         self._nonce: bytes | None = None
+        self._requested_at = -inf  # when the session was requested
+        self._session_era: object = None  # the era of that moment
         self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
         self._had_values = False  # whether any result has contained a value
         self._snapshots = 0
         self._failure: ReplidictError | None = None
+        self.era: Callable[[], object] | None = None
+        """Returns the present era, if this process may have twins (rule 11)."""
         self.has_token = False
         """Whether this process has an access token, so that its node limits the work in a batch."""
         self.out_of_memory: str | None = None
@@ -316,13 +322,17 @@ class Proposals:
     def close_session(self, seconds: float, *, always: bool) -> None:
         """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, this is worth a
         write only if results with values may be left."""
-        session = self._session
-        if session is None or not (always or self._had_values):
+        if not (always or self._had_values):
             return
-        done = Latch()
+        deadline = self._consensus.clock() + seconds
+        closed = None
         with suppress(ReplidictError):  # raised if the node has stopped
-            self.submit(Write(cmd.CloseSession(session), 16, done.set), is_call=False)
-            done.wait(seconds)
+            while (session := self._session) is not None and session != closed:  # closing one may open another
+                done = Latch()
+                self.submit(Write(cmd.CloseSession(session), 16, done.set), is_call=False)
+                if not done.wait(deadline - self._consensus.clock()):
+                    return
+                closed = session
 
     @property
     def busy(self) -> bool:
@@ -375,8 +385,7 @@ class Proposals:
         if route is None:
             return
         if self._session is None and not self._in_flight:
-            self._nonce = self._consensus.rng.randbytes(16)
-            self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
+            self._request_session()
         now = self._consensus.clock()
         again = now - RETRY_AFTER * self._options.election_timeout
         for batch in self._in_flight.values():
@@ -394,6 +403,35 @@ class Proposals:
                 return
         self.unsent = bool(self._queue)
 
+    def _request_session(self) -> None:
+        # The nonce comes last, so that a twin that has the same one also has the same era and time.
+        self._session_era = None if self.era is None else self.era()
+        self._requested_at = self._consensus.clock()
+        self._nonce = self._consensus.rng.randbytes(16)
+        self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
+
+    def _leave_session(self, writes: list[Write]) -> list[Write]:
+        """Put writes back that were taken for a session of an earlier era, and replace it if it is idle (rule 11).
+
+        Returns those that may use it anyway: the first batch may have the writes that are older than the session,
+        because any twin has them too. Otherwise a process that is paused all the time would never write.
+        """
+        is_unused = self._sequence == 0
+        older = [*takewhile(lambda write: is_unused and write.since <= self._requested_at, writes)]
+        self._put_back(writes[len(older) :])
+        if not older and not self._in_flight:
+            assert self._session is not None
+            self._close_later(self._session, first=False)
+            self.on_session_ended()
+            self.waiting = True
+        return older
+
+    def _close_later(self, session: int, *, first: bool) -> None:
+        """Close a session that this process won't use, without waiting for that."""
+        if self._level.current >= cmd.CloseSession.level:  # otherwise the write would hold up those behind it
+            with suppress(ReplidictError):  # raised if the node has stopped
+                self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=first, is_call=False)
+
     def in_flight(self) -> InFlight | None:
         """Describe the batches that are not confirmed yet, if there are any."""
         if not self._in_flight:
@@ -403,9 +441,11 @@ class Proposals:
         return InFlight(since, max(len(batch.command) for batch in batches))
 
     def _may_add_batch(self) -> bool:
-        """Whether another batch should join those in flight (rules 1 and 10)."""
+        """Whether another batch should join those in flight (rules 1, 10 and 11)."""
         batches = self._in_flight.values()
         if not self._was_full and len(self._queue) < sum([len(batch.writes) for batch in batches]):
+            return False
+        if self.era is not None and self.era() is not self._session_era:
             return False
         return sum([batch.size for batch in batches]) < WINDOW * self._congestion.batch_bytes
 
@@ -462,6 +502,9 @@ class Proposals:
         writes: list[Write] = []
         while not writes:
             writes, size = self._take_queued()
+            # Check after taking the writes, because the process may be saved and restored at any point.
+            if self.era is not None and self.era() is not self._session_era and writes:
+                writes = self._leave_session(writes)
             if not writes:
                 return None
             try:
@@ -615,8 +658,7 @@ class Proposals:
             self._session = session
             self._sequence = 0
         else:  # rule 9
-            with suppress(ReplidictError):  # raised if the node has stopped
-                self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=True, is_call=False)
+            self._close_later(session, first=True)
 
     def _on_batch(self, outcome: BatchApplied) -> None:
         batch = self._in_flight.get(outcome.sequence)

@@ -113,8 +113,15 @@ class ConnectedRunner(RemoteRunner):
             prefixes = ("",)  # the node narrows this to what the token may read
         self._security = security
         network = partial(_network, security)
-        rng = random.Random()
-        link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
+        link = partial(
+            NetworkLink,
+            addresses=addresses,
+            network=network,
+            clock=clock,
+            wall_clock=RemoteCopy.wall_clock,
+            rng=random.SystemRandom(),
+            timeout=timeout,
+        )
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
         self.copy.proposals.has_token = security.token is not None
         self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)

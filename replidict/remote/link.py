@@ -92,6 +92,8 @@ class NodeLink(ABC):
     lease_until = -inf
     is_leader = False
     copy: LinkedCopy
+    era: Callable[[], object] | None = None
+    """Returns the present era, if this process may have twins (see `eras`)."""
 
     def __init__(
         self, machine: StateMachine, poller: Poller, address: str, clock: Callable[[], float], rng: random.Random

@@ -35,6 +35,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.member_names import is_placeholder
+from replidict.remote.eras import Eras
 from replidict.remote.link import NodeLink, decoded
 from replidict.remote.node_health import NodeHealth
 from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
@@ -77,14 +78,19 @@ class NetworkLink(NodeLink):
         addresses: Sequence[str],
         network: Callable[[], tuple[Poller, Dialer]],
         clock: Callable[[], float],
+        wall_clock: Callable[[], float],
         rng: random.Random,
         timeout: float,
     ) -> None:
-        """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's."""
+        """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's. `rng`
+        must have no state in this process (see `eras`)."""
         poller, self._dialer = network()
         super().__init__(machine, poller, addresses[0], clock, rng)
         self._network = network
         self._timeout = timeout
+        self._wall_clock = wall_clock
+        self._eras = Eras(wall_clock)
+        self.era = self._eras.current
         self.search = NodeSearch(addresses, self._dialer, rng, self._on_message)
         self.host = Host(addresses[0], None)
         """The host of the current or last connection. The node may know itself under another address."""
@@ -108,7 +114,8 @@ class NetworkLink(NodeLink):
             addresses=self.search.given,
             network=self._network,
             clock=self.clock,
-            rng=random.Random(),
+            wall_clock=self._wall_clock,
+            rng=self.rng,
             timeout=self._timeout,
         )
         link.search.inherit(self.search)
@@ -251,6 +258,7 @@ class NetworkLink(NodeLink):
 
     def _ping(self, now: float) -> None:
         self._ping_at = now + self._ping_interval
+        self._eras.current()  # so that an idle time is no gap
         if self.post(msg.Ping(now)):
             self._overdue.on_ping(now)
         is_held_up = self._overdue.is_uploading and now >= self._heard_at + PING_INTERVAL
@@ -318,6 +326,7 @@ class NetworkLink(NodeLink):
         self._side = None
         self._arrived_at = None
         self._health = NodeHealth()
+        self._eras.begin()
         super().lost()
 
     def _seek(self, now: float) -> None:
@@ -329,6 +338,8 @@ class NetworkLink(NodeLink):
 
     def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
         self.host = host
+        self._eras.begin()
+        self._eras.current()  # so that the time without a node is not taken for a gap later
         self._refusal = None
         self._heard_at = self._answered_at = now
         self._overdue.reset(now)

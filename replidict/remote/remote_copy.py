@@ -68,6 +68,9 @@ class RemoteCopy(DictCopy):
         self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
         self._reported_queued = 0
         self.leases.renew_directly = link.renew
+        if link.era is not None:
+            self.proposals.era = link.era
+            self.leases.expect_twins(link.era)
         self.withhold_copy()  # rule 4
 
     def restart_after_fork(self, wake: Callable[[], None]) -> None:

@@ -236,6 +236,8 @@ class ConnectedProcess:
         self.on_end: list[Callable[[], None]] = []
         self.rng = random.Random(f"{self._world.seed} {name}")
         self._offset = self.rng.choice((1.0, 1e6))  # far from the clocks of the nodes, in either direction
+        self.saved_for = 0.0
+        """How long the process was kept in a snapshot. Only its wall clock counts that time."""
         self.paused = False
         self.after_step: list[Callable[[], None]] = []
         self._inbox: deque[Callable[[], None]] = deque()
@@ -246,6 +248,7 @@ class ConnectedProcess:
             addresses=addresses,
             network=lambda: (no_poller, self),
             clock=self.clock,
+            wall_clock=lambda: self.time + self.saved_for,
             rng=self.rng,
             timeout=10.0,
         )
