@@ -124,6 +124,7 @@ class NodeLink(ABC):
         self._connections = 0
         self._number = 0
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
+        self._changes: set[int] = set()  # the requests among them that change the members, and so can't be repeated
         self.state = self.forwarding = self.read_index = self
 
     # -- the interface of the engine ----------------------------------------------------------------------------------
@@ -224,9 +225,12 @@ class NodeLink(ABC):
         node's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
         connection."""
         self._number += 1
-        if not (post or self.post)(make(self._number)):
+        message = make(self._number)
+        if not (post or self.post)(message):
             return False
         self._requests[self._number] = answer
+        if isinstance(message, msg.ChangeMembers):
+            self._changes.add(self._number)
         return True
 
     def post_urgently(self, message: msg.Urgent) -> bool:
@@ -279,6 +283,7 @@ class NodeLink(ABC):
         self.copy.on_disconnected()
         requests = self._requests
         self._requests = {}
+        self._changes.clear()
         for answer in requests.values():
             answer(None)
 
@@ -319,6 +324,7 @@ class NodeLink(ABC):
     def on_reply(self, message: msg.Reply) -> None:
         """Pass the answer to a request on to its caller."""
         answer = self._requests.pop(message.number, None)
+        self._changes.discard(message.number)
         if answer is not None:
             answer(message)
 

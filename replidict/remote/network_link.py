@@ -15,6 +15,8 @@ Rules:
    nodes. If it finds no current one in time, it shows what it has, with a warning.
 5. Renewals and pings that are overdue are repeated on a `SideConnection`. A node can't answer what is stuck
    behind a large write. Meanwhile, that write's progress and the answers on the side show that the node is alive.
+6. It returns to a given address when that is healthy (see `way_back`), but not during a large transfer, or while it
+   waits for a change of the members.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 
+import msgspec
 from pysyncobj.poller import Poller
 from typing_extensions import override
 
@@ -36,11 +39,12 @@ from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.member_names import is_placeholder
 from replidict.remote.eras import Eras
-from replidict.remote.link import NodeLink, decoded
+from replidict.remote.link import NodeLink, decoded, program_name
 from replidict.remote.node_health import NodeHealth
-from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
+from replidict.remote.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, DialedConnection, Dialer, Host, NodeSearch
 from replidict.remote.overdue import PATIENCE, PROMPT, Overdue
 from replidict.remote.side_connection import SideConnection
+from replidict.remote.way_back import WayBack
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.status import Status
 from replidict.transport.framing import WireError
@@ -94,6 +98,7 @@ class NetworkLink(NodeLink):
         self.search = NodeSearch(addresses, self._dialer, rng, self._on_message)
         self.host = Host(addresses[0], None)
         """The host of the current or last connection. The node may know itself under another address."""
+        self._way_back = WayBack(self.search, self._dialer, clock, rng, self._on_message)
         self._side: SideConnection | None = None
         self._health = NodeHealth()
         self._overdue = Overdue()
@@ -250,6 +255,24 @@ class NetworkLink(NodeLink):
         if now < due < self._ping_at:
             self._ping_at = due
         self.search.look_ahead(now)
+        if self._is_served(now):
+            self.search.served_at = now
+        if self.copy.is_readable and not self.search.is_given(self.host):
+            self._return_if_possible(now)
+
+    def _is_served(self, now: float) -> bool:
+        """Whether the node has a leader and is current, and the process has not only just arrived."""
+        has_stayed = self._arrived_at is not None and now >= self._arrived_at + PROMPT
+        return has_stayed and self._route is not None and self._health.doubted_at is None
+
+    def _return_if_possible(self, now: float) -> None:
+        """Move to a given address, if one has passed its trial (rule 6)."""
+        may_move = not (self._changes or self._overdue.is_excused(now))
+        if (found := self._way_back.step(self._hello_for_trial, self.last_applied, may_move=may_move)) is not None:
+            host, connection = found
+            host.avoid(AVOID_AFTER_RETURN, now)
+            self.lost()
+            self._use(host, connection, now)
 
     @property
     def _ping_interval(self) -> float:
@@ -308,6 +331,7 @@ class NetworkLink(NodeLink):
         """The slow link may be the leader's, which is then about to hand over. So try the other members first."""
         if self.leader is not None:
             self.search.postpone(self.leader, self.clock())
+        self.host.avoid(AVOID_IF_SLOW, self.clock())
         self.move_on(why)
 
     def move_on(self, why: str) -> None:
@@ -324,6 +348,7 @@ class NetworkLink(NodeLink):
         if self._side is not None:
             self._side.close()
         self._side = None
+        self._way_back.close()
         self._arrived_at = None
         self._health = NodeHealth()
         self._eras.begin()
@@ -345,11 +370,17 @@ class NetworkLink(NodeLink):
         self._overdue.reset(now)
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
+        self._introduce(connection, self._hello(now))
+
+    def _hello(self, now: float) -> msg.Connect:
         applied, term_id = self.position
         identity = self.search.identity
         has_copy = self.copy.has_state
-        hello = msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
-        self._introduce(connection, hello)
+        return msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
+
+    def _hello_for_trial(self) -> msg.Connect:
+        hello = self._hello(self.clock())
+        return msgspec.structs.replace(hello, subscribe=msg.Subscribe([], []), program=program_name())
 
     @override
     def send(self, command: bytes) -> bool:

@@ -15,6 +15,10 @@ Rules:
    from that one, rule 4 applies.
 6. DNS may be down when the process needs another node. So the members' names are looked up as soon as they are known,
    and again every few minutes. Each keeps its targets until another lookup succeeds.
+7. The hosts of the given addresses come before those of rule 2. But each does so only once until a node has served the
+   process again, so that they can't shut out the others.
+8. A host that was left for being slow is avoided for a while: it is not preferred, and the process doesn't return to it
+   (see `way_back`). Neither does it return twice in quick succession. The time doubles while the trouble continues.
 """
 
 from __future__ import annotations
@@ -37,6 +41,11 @@ LOOKUP_VALID = 1.0  # seconds before a name is looked up again, if a node is nee
 LOOKUP_RETRY = 30.0  # seconds before a name without targets is looked up again, if no node is needed
 LOOKUP_REFRESH = 300.0  # the same for a name with targets
 LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
+
+AVOID_AFTER_RETURN = 10.0  # seconds (rule 8)
+AVOID_IF_SLOW = 60.0  # seconds
+AVOID_AT_MOST = 600.0  # seconds
+FORGIVEN_AFTER = 60.0  # if a host has not been avoided for this many seconds, the doubling starts over
 
 FOREIGN = (
     "it refuses the token, but belongs to another cluster, or something in between intercepts the connection. If the "
@@ -94,6 +103,15 @@ class Host:
     retry_at: float = -inf
     failure: ReplidictError | None = None
     attempt: DialedConnection | None = None
+    avoided_for: float = 0.0
+    avoided_until: float = -inf
+
+    def avoid(self, seconds: float, now: float) -> None:
+        """Avoid this host for at least so long (rule 8)."""
+        if now < self.avoided_until + FORGIVEN_AFTER:
+            seconds = max(seconds, 2 * self.avoided_for)
+        self.avoided_for = min(seconds, AVOID_AT_MOST)
+        self.avoided_until = now + self.avoided_for
 
 
 @dataclass
@@ -120,6 +138,8 @@ class NodeSearch:
         """The addresses that are known to mean this cluster (rule 4)."""
         self.identity = ""
         """The identity of the cluster, once a node has accepted this process."""
+        self.served_at = -inf
+        """When the process last had a node that was current (rule 7)."""
         self._names: dict[str, _Name] = {}
         self._hosts: dict[Any, Host] = {}  # by target
         self._attempt_at = -inf
@@ -188,7 +208,8 @@ class NodeSearch:
         self._resolve(now, self.addresses)
         ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
         if ready and now >= self._attempt_at and not self._awaits_names(now):
-            self._begin_attempt(min(ready, key=lambda host: (host.tried_at, self._rng.random())), now)
+            preferred = [host for host in ready if host.tried_at <= self.served_at and self._is_wanted(host, now)]
+            self._begin_attempt(self._next_of(preferred or ready), now)
         for host in self._hosts.values():
             if (connection := host.attempt) is not None:
                 try:
@@ -204,6 +225,28 @@ class NodeSearch:
         if self.all_have_failed:
             self._raise_if_cluster_is_gone()
         return None
+
+    def _next_of(self, hosts: list[Host]) -> Host:
+        return min(hosts, key=lambda host: (host.tried_at, self._rng.random()))
+
+    def is_given(self, host: Host) -> bool:
+        """Whether one of the given addresses stands for this host, or once did."""
+        names = filter(None, map(self._names.get, self.given))
+        return host.address in self.given or any(host.target in name.targets for name in names)
+
+    def _is_wanted(self, host: Host, now: float) -> bool:
+        return now >= host.avoided_until and self.is_given(host)
+
+    def choose_for_trial(self, now: float) -> Host | None:
+        """Return the given host whose turn it is, unless all are avoided. Also look up the given names again, because a
+        node may come back on another machine."""
+        self._resolve(now, self.given)
+        wanted = [host for host in self._hosts.values() if self._is_wanted(host, now)]
+        if not wanted:
+            return None
+        host = self._next_of(wanted)
+        host.tried_at = now
+        return host
 
     def _raise_if_cluster_is_gone(self) -> None:
         """Raise `StorageError` if another cluster has taken its place, unless DNS may yet lead elsewhere (rule 4)."""
@@ -291,6 +334,7 @@ class NodeSearch:
         for target in self._names.get(address, _Name()).targets:
             if (host := self._hosts.get(target)) is not None and host.attempt is None:
                 host.tried_at = now - RETRY_PAUSE
+                host.avoided_until = max(host.avoided_until, now + ATTEMPT_TIMEOUT)
 
     @property
     def origin(self) -> str:

@@ -77,6 +77,10 @@ class Overdue:
         seconds = self._staleness
         return seconds if self._is_slow(seconds) and seconds < inf else None
 
+    def is_excused(self, now: float) -> bool:
+        """Whether the node has just had an excuse, such as a large transfer that a move would make start over."""
+        return now < self._counts_from + PROMPT
+
     def ping_wait(self, now: float) -> float:
         """Return the age of the oldest unanswered ping, or 0. Thread-safe."""
         return max(now - self._ping_since, 0.0)

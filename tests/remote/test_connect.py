@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 import shutil
 import socket
 import sys
@@ -17,6 +18,7 @@ from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError
 from replidict.copy import leases
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.client_messages import GetStatusRequest
+from replidict.remote import way_back
 from replidict.remote.connected_runner import link_of
 from replidict.security import split_address
 from replidict.server.feeds import log_feed
@@ -144,6 +146,40 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
             assert (made.keys, made.revision, made.size) == (1, 2, made.path.stat().st_size)
             with pytest.raises(FileExistsError):
                 d.backup(tmp_path / "backup")
+
+
+def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
+    """Its lock stays held."""
+    monkeypatch.setattr(way_back, "TRIAL", 0.0)
+    monkeypatch.setattr(way_back, "BETWEEN_TRIALS", (0.0, 0.0))
+    monkeypatch.setattr(way_back, "PROMPT", LONG)
+    monkeypatch.setattr("replidict.remote.network_link.AVOID_IF_SLOW", 0.0)  # for a busy machine
+    with cluster(tmp_path, options=QUICK, timeout=LONG, secret=SECRET) as (first, *_):
+        home = first.status().address
+        token = first.create_token("program", write="")
+        with connect(home, token=token) as d, d.lock("job", ttl=LONG) as held:
+            link = link_of(copy_of(d))
+            with standing_still(first):
+                wait_until(lambda: link.address != home, "it has left", LONG)
+            wait_until(lambda: link.address == home, "it has returned", LONG)
+            d.set("done", True, fence=held)
+
+
+def test_twins_would_draw_different_ids(tmp_path):
+    """The ids of sessions, leases and lock requests don't follow from the memory of a process, or of its child."""
+    with single(tmp_path / "n") as (_, address), connect(address) as d:
+        assert isinstance(link_of(copy_of(d)).rng, random.SystemRandom)
+        assert isinstance(link_of(copy_of(d)).for_child().rng, random.SystemRandom)
+
+
+def test_closing_after_a_lost_connection_leaves_no_session(tmp_path):
+    """The old session is closed from a new one, which must be closed too."""
+    with single(tmp_path / "n") as (node, address):
+        with connect(address) as d:
+            d["a"] = 1
+            copy_of(d).call_and_wait(partial(link_of(copy_of(d)).move_on, "the test says so"))
+            d.barrier()
+        wait_until(lambda: not node_of(node).machine.sessions, "all sessions are closed")
 
 
 def test_a_process_reports_the_failure_tolerance(tmp_path):

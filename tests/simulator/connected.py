@@ -17,6 +17,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from math import inf
 from typing import Any
 
@@ -158,6 +159,7 @@ class Listeners:
         self.world = world
         self.names: dict[str, list[str]] = {}
         """The machines behind each name that stands for several."""
+        self.restores = count()
         self.serving: dict[str, ConnectedProcesses] = {}
         self.ends: dict[str, list[SimulatedEnd]] = {}
         self.histories: dict[tuple[str, str], History] = {}
@@ -236,8 +238,6 @@ class ConnectedProcess:
         self.on_end: list[Callable[[], None]] = []
         self.rng = random.Random(f"{self._world.seed} {name}")
         self._offset = self.rng.choice((1.0, 1e6))  # far from the clocks of the nodes, in either direction
-        self.saved_for = 0.0
-        """How long the process was kept in a snapshot. Only its wall clock counts that time."""
         self.paused = False
         self.after_step: list[Callable[[], None]] = []
         self._inbox: deque[Callable[[], None]] = deque()
@@ -248,7 +248,7 @@ class ConnectedProcess:
             addresses=addresses,
             network=lambda: (no_poller, self),
             clock=self.clock,
-            wall_clock=lambda: self.time + self.saved_for,
+            wall_clock=lambda: self.time,
             rng=self.rng,
             timeout=10.0,
         )
@@ -302,6 +302,18 @@ class ConnectedProcess:
         self._world = listeners.world
         self._timer = None
         self.run(partial(self.link.move_on, "it was away"))
+
+    def restore_in(self, listeners: Listeners, *, is_reset: bool) -> None:
+        """Carry on in another world, as if from a snapshot. Only the wall clock shows how much later it is there. The
+        system's randomness is new, and the connection is either reset or silent."""
+        self._offset -= (listeners.world.loop.now - self.time) * self._rate
+        self.listeners = listeners
+        self._world = listeners.world
+        self._timer = None
+        self.rng.seed(f"{self._world.seed} restored {next(listeners.restores)}")
+        if is_reset:
+            self.link.connection.close("it was reset")
+        self._wake()
 
     def resume(self) -> None:
         self.paused = False

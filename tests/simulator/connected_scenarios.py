@@ -129,7 +129,8 @@ def an_ended_lease_is_not_reported_as_renewed(cluster: Cluster) -> None:
 
 
 @contextmanager
-def _twin_of(cluster: Cluster) -> Iterator[Cluster]:
+def twin_of(cluster: Cluster) -> Iterator[Cluster]:
+    """Yield another cluster with the same seed."""
     with TemporaryDirectory() as directory:
         twin = Cluster(cluster.seed, list(cluster.machines), cluster.options, Path(directory))
         try:
@@ -158,7 +159,7 @@ def _roll_back(cluster: Cluster, writes: int, *, through_a_lagging_node: bool = 
     for number in range(5):
         put(a_leader(cluster), number, key="lost")
         wait(cluster, 0.2)
-    with _twin_of(cluster) as older:
+    with twin_of(cluster) as older:
         listeners, stays = _restarted_after(older, 1.5)
         stays.paused = True
         first = a_leader(older)
@@ -170,6 +171,7 @@ def _roll_back(cluster: Cluster, writes: int, *, through_a_lagging_node: bool = 
             put(first, number, "x" * (LARGE // 10 if through_a_lagging_node and not number else 0))
             wait(older, 0.05)
         older.loop.run_until(max(older.loop.now, cluster.loop.now))
+        process.copy.proposals.era = None  # it keeps its session, like an attached process or an older release
         process.move_to(listeners)
         process.copy.reads.submit(read := Read(lambda: None))
         put_through(process, "after")

@@ -141,6 +141,7 @@ def large_values_queue_up_for_a_program(cluster: Cluster) -> None:
     """One of them is always arriving, but the program falls further and further behind."""
     programs = Programs(cluster, size=40_000)
     cluster.network.bandwidth[programs.follower.address, programs.of_follower.name] = 120_000
+    programs.write(6)  # values that share a message may pass for one transfer, which delays the move
     programs.keep_working()
 
 

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from contextlib import contextmanager
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -14,12 +15,15 @@ from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.options import Options
+from replidict.protocol import copy_messages as msg
+from replidict.protocol.peer_messages import TransferTo
 from replidict.remote.network_link import SEARCH_FOR
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.server import connected_processes
 from tests.simulator.__main__ import show
 from tests.simulator.clients import History, Told, Workload
 from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
+from tests.simulator.connected_scenarios import put_through
 from tests.simulator.connected_users import COPIES, User
 from tests.simulator.run_under_faults import judge, new_cluster, simulate
 from tests.simulator.scenarios import a_leader, leader, put, until
@@ -307,3 +311,124 @@ def test_a_long_heartbeat_interval_is_no_lag():
             put(first, number)
             wait(cluster, 3.0)
         assert process.link.address == follower.address and len(listeners.ends[follower.address]) == 1
+        process.run(partial(process.link.move_on, "the test says so"))
+        until(cluster, lambda: process.link.address != follower.address, "it has left")
+        until(cluster, lambda: process.link.address == follower.address, "it has returned", 15.0)
+
+
+# -- given addresses --------------------------------------------------------------------------------------------------
+
+
+def a_follower(cluster):
+    return next(each for each in cluster.machines.values() if each is not leader(cluster))
+
+
+def sent_away(cluster, listeners):
+    """Return a process whose only given node has just been restarted, and that node."""
+    home = a_follower(cluster)
+    process = connected(listeners, home.address)
+    home.crash()
+    until(cluster, lambda: process.link.address != home.address and process.link.route(), "it has moved")
+    home.start()
+    return process, home
+
+
+def test_returning_to_a_restarted_node_costs_nothing():
+    """Busy processes with every kind of copy return. No call fails, locks are kept, and watches go on."""
+    with started() as (cluster, listeners):
+        home = a_follower(cluster)
+        history = History()
+        processes = [ConnectedProcess(listeners, kind, [home.address], copy=copy) for kind, copy in COPIES.items()]
+        users = [User(process, Workload(pause=0.2, timeout=(2.0, 2.0)), history) for process in processes]
+        until(cluster, lambda: all(process.node for process in processes), "all have their copy")
+        watches = [user.keep_watching(Interest()) for user in users]
+        locks = [hold_lock(cluster, process) for process in processes]
+        home.close()
+        wait(cluster, 2.0)
+        home.start()
+        until(cluster, lambda: all(each.link.address == home.address for each in processes), "all are back", 15.0)
+        wait(cluster, 1.0)
+        for process, request in zip(processes, locks, strict=True):
+            process.copy.locks.check(request)
+        assert sum(not end.dead for end in listeners.ends[home.address]) == len(processes), "no trial is left open"
+        for user in users:
+            user.stop()
+        for user in users:
+            user.settle()
+        judge(cluster, history)
+        assert history.told == Told(done=history.told.done, reads=history.told.reads) and history.told.done > 100
+        assert not any(watch.losses for watch in watches)
+
+
+@pytest.mark.parametrize("flaw", ["another cluster", "far behind", "slow"])
+def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
+    """Its calls are not interrupted even once."""
+    identity = connected_processes.cluster_identity
+    with started() as (cluster, listeners):
+        process, home = sent_away(cluster, listeners)
+        if flaw == "another cluster":
+            monkeypatch.setattr(
+                connected_processes, "cluster_identity", lambda node: "other" if node is home.node else identity(node)
+            )
+        elif flaw == "far behind":
+            cluster.network.bandwidth |= {(other, home.address): 10_000 for other in cluster.machines}
+            put(a_leader(cluster), 1, "x" * 400_000)
+        else:
+            cluster.network.slow[home.address, process.name] = 1.5
+        connection = process.link.connection
+        wait(cluster, 20.0)
+        assert process.link.connection is connection and process.copy.failure is None
+
+
+@pytest.mark.parametrize("what", ["large write", "change of the members"])
+def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
+    monkeypatch.setattr(connected_processes.ConnectedProcesses, "_serve", lambda *arguments: None)
+    with started() as (cluster, listeners):
+        process, home = sent_away(cluster, listeners)
+        link = process.link
+        if what == "large write":
+            cluster.network.bandwidth[process.name, link.address] = 20_000
+            put_through(process, "large", 400_000)
+        else:
+            link.request(lambda number: msg.ChangeMembers(number, TransferTo(None), 60.0), lambda reply: None)
+        wait(cluster, 18.0)
+        assert link.address != home.address
+        link.on_reply(msg.Reply(link._number))
+        until(cluster, lambda: link.address == home.address, "it has returned", 25.0)
+
+
+def test_a_process_returns_to_a_name_that_has_moved():
+    """The given name now stands for another machine."""
+    with started() as (cluster, listeners):
+        home = a_follower(cluster)
+        listeners.names["near:7000"] = [home.address]
+        process = connected(listeners, "near:7000")
+        home.crash()
+        until(cluster, lambda: process.link.address != home.address, "it has moved")
+        [third] = cluster.machines.keys() - {home.address, process.link.address}
+        listeners.names["near:7000"] = [third]
+        until(cluster, lambda: process.link.address == third, "it has followed the name", 15.0)
+
+
+# -- sessions and eras ------------------------------------------------------------------------------------------------
+
+
+def test_an_idle_process_keeps_its_session():
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        process = connected(listeners, first.address, copy=())
+        sessions = []
+        for key in ("first", "second"):
+            put_through(process, key)
+            wait(cluster, 10.0)
+            sessions.append([*first.node.machine.sessions])
+        assert sessions[0] == sessions[1]
+
+
+def test_a_process_writes_although_its_wall_clock_has_nothing_but_gaps():
+    """That is how it looks if the process is paused all the time, or if a test's clock ticks with each reading."""
+    with started() as (cluster, listeners):
+        process = connected(listeners, a_leader(cluster).address)
+        process.link._eras._wall_clock = count(step=60).__next__
+        writes = [put_through(process, key, 10_000) for key in "abc"]
+        until(cluster, lambda: all(write.answered and write.error is None for write in writes), "all are applied", 2.0)

@@ -5,12 +5,18 @@ from __future__ import annotations
 from math import inf
 
 from replidict.copy import leases
+from replidict.copy.leases import HeldLeases
+from replidict.copy.proposals import Proposals
 from replidict.protocol import copy_messages as msg
-from replidict.remote import network_link
+from replidict.remote import eras, network_link, node_search, way_back
+from replidict.remote.eras import Eras
 from replidict.remote.link import NodeLink
 from replidict.remote.node_health import NodeHealth
+from replidict.remote.node_search import NodeSearch
 from replidict.server.feeds.copy_feed import CopyFeed
+from tests.simulator import connected_returns as returns
 from tests.simulator import connected_scenarios as scenarios
+from tests.simulator import connected_twins as twins
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
@@ -75,3 +81,95 @@ def no_writes_before_the_comparison() -> Replacements:
 
     original = CopyFeed._pass_on
     yield CopyFeed, "_pass_on", pass_on
+
+
+# -- twins ------------------------------------------------------------------------------------------------------------
+
+
+@mutant("eras 1", scenario=twins.a_twin_finds_its_connection_reset)
+def a_lost_connection_ends_an_era() -> Replacements:
+    """A twin's write is confirmed, but never applied."""
+    yield Eras, "begin", lambda self: None
+
+
+@mutant("eras 1", scenario=twins.a_twin_finds_a_gap_in_the_wall_clock)
+def a_gap_ends_an_era() -> Replacements:
+    """A twin forms a batch in the old session before it finds its connection dead."""
+    yield eras, "GAP", inf
+
+
+@mutant("eras 3", scenario=twins.twins_take_locks)
+def lease_ids_are_not_counted() -> Replacements:
+    """Twins request the same new lease."""
+    yield HeldLeases, "expect_twins", lambda self, era: setattr(self, "_era", era)
+
+
+@mutant("proposals 11", scenario=twins.a_write_is_in_flight_when_an_era_ends)
+def settle_before_a_new_session() -> Replacements:
+    """A write that was in flight loses its result, or is applied again."""
+
+    def step(self):
+        if self.era is not None and self._session is not None and self.era() is not self._session_era:
+            self.on_session_ended()
+        original(self)
+
+    original = Proposals.step
+    yield Proposals, "step", step
+
+
+@mutant("leases 9", scenario=twins.twins_take_locks)
+def new_locks_get_a_new_lease() -> Replacements:
+    """Twins put their locks on one lease, which either of them may end."""
+
+    def for_lock(self, ttl, number, tell):
+        if ttl in self._shared:
+            self._shared[ttl].era = self._era()
+        return original(self, ttl, number, tell)
+
+    original = HeldLeases.for_lock
+    yield HeldLeases, "for_lock", for_lock
+
+
+@mutant("leases 9", scenario=twins.a_twin_has_no_use_for_an_old_lease)
+def old_leases_are_left_to_expire() -> Replacements:
+    """A process revokes a lease that only its twin uses."""
+    yield HeldLeases, "_is_left_to_twins", lambda self, lease: False
+
+
+# -- given addresses --------------------------------------------------------------------------------------------------
+
+
+@mutant("node_search 7", scenario=returns.a_given_node_fails)
+def given_addresses_come_first() -> Replacements:
+    """A process goes to a distant member, although a nearby one is healthy."""
+    yield NodeSearch, "_is_wanted", lambda self, host, now: False
+
+
+@mutant("node_search 7", scenario=returns.all_given_nodes_are_cut_off, nodes=5)
+def given_addresses_come_first_only_once() -> Replacements:
+    """A process goes back and forth between given nodes without a leader."""
+
+    def step(self, now):
+        self.served_at = inf
+        return original(self, now)
+
+    original = NodeSearch.step
+    yield NodeSearch, "step", step
+
+
+@mutant("way_back 2", scenario=returns.all_given_nodes_are_cut_off, nodes=5)
+def return_only_after_a_trial() -> Replacements:
+    """A process returns to any given node that answers."""
+    yield way_back._Trial, "step", lambda self, hello, now: setattr(self, "passed_at", 0)
+
+
+@mutant("node_search 8", scenario=returns.a_given_node_is_slow)
+def slow_nodes_are_avoided() -> Replacements:
+    """A process returns at once to a node that holds up its writes."""
+    yield network_link, "AVOID_IF_SLOW", 0.0
+
+
+@mutant("node_search 8", scenario=returns.a_given_node_falls_silent_after_each_return)
+def returns_become_rare() -> Replacements:
+    """A process keeps returning to a node that fails it."""
+    yield node_search, "FORGIVEN_AFTER", -inf
