@@ -327,7 +327,10 @@ class Proposals:
         deadline = self._consensus.clock() + seconds
         closed = None
         with suppress(ReplidictError):  # raised if the node has stopped
-            while (session := self._session) is not None and session != closed:  # closing one may open another
+            for _ in range(2):  # closing a session may open another (rule 11)
+                session = self._session
+                if session is None or session == closed:
+                    return
                 done = Latch()
                 self.submit(Write(cmd.CloseSession(session), 16, done.set), is_call=False)
                 if not done.wait(deadline - self._consensus.clock()):
