@@ -23,8 +23,12 @@ in_handler: ContextVar[IsContained | None] = ContextVar("replidict.in_handler", 
 
 @contextmanager
 def containing_exits() -> Iterator[None]:
-    """Install the task factory until the loop's last such block ends, unless the program has its own factory."""
+    """Install the task factory until the loop's last such block ends, unless the program has its own factory.
+    Some loops, such as that of `simulate`, don't support one."""
     loop = asyncio.get_running_loop()
+    if type(loop).get_task_factory is asyncio.AbstractEventLoop.get_task_factory:
+        yield
+        return
     installed: object = loop.get_task_factory()
     factory = installed if isinstance(installed, _TaskFactory) else _TaskFactory()
     if installed is None:

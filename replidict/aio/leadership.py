@@ -15,12 +15,18 @@ from typing import Self
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import Unpicklable
-from replidict.api.leadership import WorkResult, next_pause
+from replidict.api.leadership import WorkResult, failure_of, next_pause
 from replidict.api.locks import Held, acquire, is_held, release
 from replidict.copy.locks import LockSpec
-from replidict.errors import ClosedError, LockLost, ReplidictError, brief
+from replidict.errors import ClosedError, ReplidictError, brief
+from replidict.runtime.stop_signals import is_from_signal
 
 logger = logging.getLogger(__name__)
+
+CANCELLED_HINT = (
+    " with a CancelledError, although the lock is still held. If the work awaits a task that it has cancelled, catch "
+    "that error. To end the candidate, call stop()"
+)
 
 
 class Leadership(Unpicklable):
@@ -29,7 +35,9 @@ class Leadership(Unpicklable):
     - If the lock is lost, the work is cancelled, and the candidate waits for the lock again.
     - If the work returns while the lock is held, the lock is released and the task exits.
     - If the work raises an error, the error is logged and kept in `error`, and the lock is released. The candidate then
-      retries: immediately if the lock was lost, otherwise with increasing backoff.
+      retries: immediately if the lock was lost, otherwise with increasing backoff. That includes a `CancelledError`
+      that the candidate has not caused, for instance from awaiting a cancelled task.
+    - `sys.exit` in the work is logged, and ends the event loop, as in any task.
 
     The task also exits when `stop` is called, or at the end of the `async with` block.
     """
@@ -42,6 +50,7 @@ class Leadership(Unpicklable):
         self._spec = spec
         self._work = work
         self._held: Held | None = None
+        self._work_task: asyncio.Task[None] | None = None
         self.error: Exception | None = None
         """The error that stopped this candidate, if any. Otherwise, the most recent error that the work raised, or
         None."""
@@ -55,10 +64,12 @@ class Leadership(Unpicklable):
     async def stop(self) -> None:
         """Stop this candidate: cancel its work, wait for the work to finish, and release the lock.
 
-        If the work is still running after the dict's timeout, the lock is released anyway. Idempotent.
+        If the work is still running after the dict's timeout, the lock is released anyway. Idempotent. If the work
+        itself calls `stop`, the call returns at once.
         """
         self._task.cancel()
-        await ended(self._task)
+        if asyncio.current_task() is not self._work_task:
+            await ended(self._task)
 
     async def wait(self) -> None:
         """Wait until this candidate's task has exited.
@@ -100,6 +111,7 @@ class Leadership(Unpicklable):
         """Run the work once, and release the lock."""
         self._held = held
         work = asyncio.get_running_loop().create_task(self._do(held), name=f"leader {self._spec.name}")
+        self._work_task = work
         work.add_done_callback(lambda _: waiter.wake())
         try:
             while not work.done() and not held.lost.is_set():
@@ -120,30 +132,44 @@ class Leadership(Unpicklable):
             return self._outcome(work, held)
         finally:
             self._held = None
-            with suppress(LockLost):
+            self._work_task = None
+            with suppress(ReplidictError):  # if the node has stopped, the next request for the lock says so
                 await self._driver.run(release, held, self._core.timeout)
 
     async def _do(self, held: Held) -> None:
-        result = self._work(held)
-        if not isawaitable(result):
-            raise TypeError(
-                f"the work must be a coroutine function, but it returned {brief(result)}, which can't be awaited: "
-                "plain functions are for `ReplicatedDict.run_as_leader`"
-            )
-        await result
+        try:
+            result = self._work(held)
+            if not isawaitable(result):
+                raise TypeError(
+                    f"the work must be a coroutine function, but it returned {brief(result)}, which can't be awaited: "
+                    "plain functions are for `ReplicatedDict.run_as_leader`"
+                )
+            await result
+        except SystemExit as error:
+            if not is_from_signal(error):  # log it here, because the event loop may never run again
+                self.error = failure_of(error)
+                logger.error(
+                    "this candidate for the leadership of %r has ended, because its work called sys.exit(%r). That "
+                    "ends the whole event loop. Return to stop leading, or raise an error to be run again",
+                    self._spec.name, error.code,
+                )  # fmt: skip
+            raise
 
     def _outcome(self, work: asyncio.Task[None], held: Held) -> WorkResult:
-        """Return how the work has ended, and log its error. Work that was cancelled counts as `LOST`."""
-        if work.cancelled():
-            return WorkResult.LOST
-        error = work.exception()
+        """Return how the work has ended, and log its error. The candidate cancels it only after setting `held.lost`."""
+        is_lost = held.lost.is_set()
+        try:
+            error = work.exception()
+        except asyncio.CancelledError as cancelled:
+            error = None if is_lost else cancelled
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            return WorkResult.FINISHED  # asyncio has already passed it to whoever runs the event loop
         if error is None:
-            return WorkResult.LOST if held.lost.is_set() else WorkResult.FINISHED
-        if not isinstance(error, Exception):
-            raise error
-        self.error = error
-        logger.error("the work of the leader of %r failed", self._spec.name, exc_info=error)
-        return WorkResult.LOST if held.lost.is_set() else WorkResult.FAILED
+            return WorkResult.LOST if is_lost else WorkResult.FINISHED
+        self.error = failure_of(error)
+        hint = CANCELLED_HINT if isinstance(error, asyncio.CancelledError) else ""
+        logger.error("the work of the leader of %r failed%s", self._spec.name, hint, exc_info=error)
+        return WorkResult.LOST if is_lost else WorkResult.FAILED
 
     def __repr__(self) -> str:
         state = "leads" if self.is_leader else "over" if self._task.done() else "stands"

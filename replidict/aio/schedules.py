@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import datetime
 from inspect import isawaitable
 from typing import Self
 
@@ -23,6 +24,7 @@ class Schedule(BaseSchedule):
     """
 
     _task: asyncio.Task[None]
+    _making: asyncio.Task[bytes | None] | None = None
 
     async def _open(self, driver: Driver) -> Self:
         await driver.run(self._open_loop)
@@ -33,7 +35,7 @@ class Schedule(BaseSchedule):
         """Stop following the schedule in this process. If the value's function is running, it is cancelled. See
         `replidict.Schedule.close`."""
         self._loop.stopping = True
-        if asyncio.current_task() is not self._task:
+        if asyncio.current_task() is not self._making:
             self._task.cancel()
             await ended(self._task, self._timeout)
 
@@ -47,14 +49,29 @@ class Schedule(BaseSchedule):
         loop = self._loop
         try:
             while (due := await driver.run(loop.until_due)) is not None:
+                # The value's function may cancel its own task. That must not end the schedule.
+                self._making = asyncio.create_task(self._value_for(due), name=self._task.get_name())
                 try:
-                    value = self._make(due)
-                    data = self._encode(await value if isawaitable(value) else value)
-                except BaseException as error:
-                    if must_end(self._task, error) or is_from_signal(error):
+                    data = await self._making
+                except asyncio.CancelledError as error:
+                    if must_end(self._task, error):
                         raise
                     loop.note_no_value(due, error)
                 else:
-                    await driver.run(loop.put, data)
+                    if data is not None:
+                        await driver.run(loop.put, data)
         finally:
             loop.stopping = True
+
+    async def _value_for(self, due: datetime) -> bytes | None:
+        """Return the encoded value of a job, or None if its function has failed."""
+        try:
+            value = self._make(due)
+            return self._encode(await value if isawaitable(value) else value)
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:  # catch even `SystemExit`, or asyncio would end the event loop
+            if is_from_signal(error):
+                raise
+            self._loop.note_no_value(due, error)
+            return None

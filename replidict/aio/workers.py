@@ -102,6 +102,8 @@ class Worker(BaseWorker):
         try:
             with containing_exits():
                 await waiter.run(self._until_grace_ends())
+        except Exception as error:  # noqa: BLE001 -- `work` raises it
+            self._fail(error)
         finally:  # this task is cancelled when its event loop shuts down
             self._begin_stop()
             had_jobs = self._abandon()

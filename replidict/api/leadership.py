@@ -45,13 +45,23 @@ def next_pause(last: float, led: float) -> float:
     return SHORTEST_PAUSE if led > LONGEST_PAUSE else min(max(2 * last, SHORTEST_PAUSE), LONGEST_PAUSE)
 
 
+def failure_of(error: BaseException) -> Exception:
+    """Return what `Leadership.error` holds after the work has raised this error."""
+    if isinstance(error, Exception):
+        return error
+    failure = RuntimeError(f"the leader's work has raised {error!r}")
+    failure.__cause__ = error
+    return failure
+
+
 class Leadership(Unpicklable):
     """A candidate for leadership. It waits for a lock, and runs `work(held)` in a thread while it holds the lock.
 
     - If the lock is lost, `held.lost` is set. `work` must then return, and the candidate waits for the lock again.
     - If `work` returns while the lock is held, the lock is released and the candidate stops.
     - If `work` raises an error, the error is logged and stored in `error`, and the lock is released. The candidate then
-      retries: immediately if the lock was lost, otherwise with increasing backoff. `SystemExit` stops the candidate.
+      retries: immediately if the lock was lost, otherwise with increasing backoff.
+    - `sys.exit` in `work` stops the candidate, but not the program. That is logged and stored in `error`, too.
 
     Created by `ReplicatedDict.run_as_leader`.
 
@@ -142,8 +152,10 @@ class Leadership(Unpicklable):
                 result = self._work(held)
                 check_has_run(result, "run_as_leader", "use `d.aio.run_as_leader(...)`")
                 check_iterates_nothing(result, "run_as_leader")
-        except Exception as error:
-            self.error = error
+        except SystemExit as error:
+            self._note_exit(error)
+        except BaseException as error:  # such as the `CancelledError` of `asyncio.run`
+            self.error = failure_of(error)
             outcome = WorkResult.FAILED
             logger.exception("the work of the leader of %r failed", self._spec.name)
         finally:
@@ -155,6 +167,17 @@ class Leadership(Unpicklable):
             except ReplidictError:
                 outcome = WorkResult.LOST
         return outcome
+
+    def _note_exit(self, error: SystemExit) -> None:
+        """Stop this candidate, because its work has called `sys.exit`."""
+        if not self._stopping.is_set:
+            self._stopping.set()
+            self.error = failure_of(error)
+            logger.error(
+                "this candidate for the leadership of %r has ended, because its work called sys.exit(%r). That ends "
+                "only its thread, not the program. Return to stop leading, or raise an error to be run again",
+                self._spec.name, error.code,
+            )  # fmt: skip
 
     def __repr__(self) -> str:
         state = "leads" if self.is_leader else "over" if self._ended.is_set else "stands"

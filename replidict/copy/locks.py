@@ -492,7 +492,13 @@ def _run_lost_callbacks(request: LockRequest) -> None:
                 return
             try:
                 callback()
-            except Exception:
+            except SystemExit:
+                logger.error(
+                    "a callback for the loss of the lock %r called sys.exit(), which can't end the program from its "
+                    "thread. Have the main thread wait for held.lost, or call os._exit()",
+                    request.name,
+                )
+            except BaseException:
                 logger.exception("a callback for the loss of the lock %r failed", request.name)
 
     if not request.on_lost:

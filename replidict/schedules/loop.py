@@ -55,6 +55,8 @@ SHORTEST_PAUSE = 0.1
 LONGEST_PAUSE = 30.0
 """The longest backoff, in seconds."""
 
+EXIT_HINT = ". Its function has called sys.exit(), which ends nothing here. To end the schedule, call close()"
+
 
 def record_key(prefix: str, name: str, options: Options) -> bytes:
     """Return the encoded key of a schedule's record. Raises `ValueError` if the name is invalid."""
@@ -192,7 +194,10 @@ class ScheduleLoop:
         for it again after a backoff."""
         if (now := self._copy.clock()) >= self._quiet_until.get(type(error), now):
             self._quiet_until[type(error)] = now + INTERVAL
-            logger.error("%s could not make the value for %s, and will try again", self.label, due, exc_info=error)
+            hint = EXIT_HINT if isinstance(error, SystemExit) else ""
+            logger.error(
+                "%s could not make the value for %s, and will try again%s", self.label, due, hint, exc_info=error
+            )
         self._back_off()
 
     def _note_trouble(self, error: Exception) -> None:

@@ -65,8 +65,12 @@ def test_with_asyncio(any_dict, clock):
     """The value's function may be a coroutine function, which `close` cancels. Another cancellation is an error."""
     waiting = asyncio.Event()
     errors = [asyncio.CancelledError, SystemExit]
+    cancelled = []
 
     async def value(due):
+        if not cancelled:
+            cancelled.append(asyncio.current_task().cancel())
+            await asyncio.sleep(60)
         if errors:
             raise errors.pop()
         if minute_of(due) == 2:
@@ -227,6 +231,7 @@ def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
         clock.minute = 1
         wait_for_jobs(d, "job")
     assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [SystemExit, EncodingError]
+    assert "To end the schedule, call close()" in caplog.text
 
 
 def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
