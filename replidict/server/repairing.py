@@ -71,11 +71,8 @@ class Repairer:
     def _check_settings(self) -> Security:
         if not self._settings.options.repair:
             raise RepairRefusedError("it was opened with Options(repair=False). Leave that out to allow a repair")
-        if self._security is None or not (self._given or self._source):
-            raise RepairRefusedError(
-                "it was opened without peers=, join= or discover=, or they name only this node. If it has other "
-                "members, name one with join="
-            )
+        if self._security is None:
+            raise RepairRefusedError("it was opened without address=. If it has other members, give its address")
         return self._security
 
     def _run(self, repair: Repair, security: Security) -> None:

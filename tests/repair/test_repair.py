@@ -195,11 +195,19 @@ def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
         assert trio.open(share=True, discover=lambda: trio.addresses)["key"] == VALUE
 
 
+def test_a_member_needs_no_list_to_repair_itself(trio):
+    """It asks the members that its directory names."""
+    damage_database(trio.path)
+    d = trio.open(peers=[])
+    assert d["key"] == VALUE
+    wait_for_voters(d)
+
+
 def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
     """With `durability="process"`, only the file `member` shows that the directory is not a new one."""
     with Trio(tmp_path, options=Options(durability="process")) as trio:
         (trio.path / FILE_NAME).unlink()
-        trio.refuses("is missing.*without peers=", peers=[])
+        trio.refuses("is missing.*repair=False", options=Options(durability="process", repair=False))
         assert trio.open()["key"] == VALUE
 
 
@@ -237,7 +245,7 @@ def test_an_interrupted_repair_never_founds_a_cluster(trio):
     damage_database(trio.path)
     with mock.patch.object(steps, "NODE_FILES", (FILE_NAME, None)), pytest.raises(TypeError):
         trio.open()
-    trio.refuses("without peers=.*next start continues", peers=[])
+    trio.refuses("repair=False.*next start continues", options=Options(repair=False))
     trio.first.remove_peer(trio.addresses[2])
     d = trio.open()
     assert d["key"] == VALUE
@@ -248,7 +256,7 @@ def test_what_a_node_refuses_by_itself(trio):
     """Each refusal says why and what to do, and changes no file."""
     damage_database(trio.path)
     trio.refuses(r"Options\(repair=False\). Leave that out", options=Options(repair=False))
-    trio.refuses("without peers=, join= or discover=.*name one with join=", peers=[])
+    trio.refuses("without address=.*give its address", address=None, peers=[])
     trio.refuses("Use its own address", address=free_addresses(1)[0])
     reserve_of = disk_space.reserve_of
     with mock.patch.object(disk_space, "reserve_of", lambda path: (0, 0) if path == trio.path else reserve_of(path)):
@@ -378,9 +386,9 @@ def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
     """It is not repaired, because its volume may just not be mounted."""
     shutil.rmtree(trio.path)
     d = trio.open(share=share)
-    wait_until(lambda: d.status().waiting_for is not None, "a peer has refused it")
+    wait_until(lambda: "an operator" in (d.status().waiting_for or ""), "a peer has refused it")
     for call in (lambda: d.set("key", 1, timeout=0.2), lambda: d.barrier(timeout=0.2)):
         with pytest.raises(ReplidictError, match=r"empty directory.*not mounted.*remove .* join=") as raised:
             call()
-        assert "majority" not in str(raised.value)
+        assert "waiting for a majority" not in str(raised.value)
     assert d.status().repaired_at is None
