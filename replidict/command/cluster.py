@@ -65,6 +65,7 @@ def status(client: Client, as_json: bool) -> None:
         ("role", found.role),
         *([("read-only", found.read_only)] if found.read_only else []),
         ("leader", found.leader),
+        *([("waiting for", found.waiting_for)] if found.waiting_for and found.cluster_id else []),
         ("term", found.term),
         ("committed", f"up to log entry {found.commit_index}"),
         ("applied", f"up to log entry {found.applied_index}"),
@@ -126,7 +127,7 @@ def members(client: Client, as_json: bool) -> None:
     followed by links that are down or slow, a second cluster if one was found, and the leader's automatic changes.
     """
     node = client.request(msg.GetStatusRequest).status
-    if node.waiting_for is not None:
+    if not node.cluster_id:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     answer = client.request(msg.GetMembersRequest)
     found = answer.members

@@ -267,6 +267,8 @@ def recover(
 
     Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
     it and stops it.
+
+    With --address, this also lets a single dict that has no address become the first node of a cluster.
     """
     at = None if address is None else member_of(address)
     with survivors(data, others) as found:
@@ -288,11 +290,12 @@ def recover(
             identity = found.recover(at)
         except KeyboardInterrupt as error:
             raise OutcomeUnknown(f"interrupted: check with replidict inspect {data}, or run this again") from error
+    how = "as before" if at == chosen.identity.address else "at that address"
     print_result(
         as_json,
         {"done": True, "path": str(data), "certain": found.certain} | msgspec.structs.asdict(identity),
         f"{data} is the only member of the new cluster {identity.cluster_id}, at {identity.address}.\n"
-        "Start it as before, and have the others join with empty directories.",
+        f"Start it {how}, and have the others join with empty directories.",
     )
 
 

@@ -54,7 +54,7 @@ def _retention_of(given: str | float) -> object:
 @click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
 @click.option("--bootstrap", is_flag=True, help="Create a new cluster on the first start.")
 @click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
-@click.option("--join", metavar="HOST:PORT", help="Join this member's cluster. Keep it for repairs.")
+@click.option("--join", metavar="HOST:PORT", help="Join this member's cluster.")
 @click.option(
     "--discover", multiple=True, envvar="REPLIDICT_DISCOVER", metavar="HOST:PORT",
     help="Find the other nodes here; may be repeated.",
@@ -142,18 +142,12 @@ def serve(
         entering = {"discover": ",".join(discover), "voter": not no_vote}
     elif (directory / FILE_NAME).exists():
         if for_new_node:
-            logger.info("%s: %s has a node already, which needs --peer or --join only for a repair", name, directory)
-        # An existing node checks that these addresses belong to its own cluster, and needs them for a repair.
+            logger.info("%s: %s has a node already", name, directory)
+        # An existing node checks that these addresses belong to its own cluster, or takes them as a correction.
         entering = {"peers": peers}
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):
-                entering = {"join": join}
-            elif join is not None:
-                logger.warning(
-                    "%s: --join is this node's own address, so it can't repair itself if its files get damaged. Give "
-                    "the address of another member",
-                    name,
-                )
+                entering = {"join": join, "voter": not no_vote}
     elif not for_new_node:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
     try:

@@ -63,9 +63,15 @@ def local_cause(copy: DictCopy, seconds: float) -> str | None:
     )
 
 
+def _is_newcomer(copy: DictCopy) -> bool:
+    """Whether the node has `discover=`, and is not a member yet."""
+    status = copy.status()
+    return status.waiting_for is not None and not status.cluster_id
+
+
 def why_unanswered(copy: DictCopy, seconds: float) -> str:
     """Explain why a request has had no answer within `seconds`, and what to do about it."""
-    if copy.status().waiting_for is not None:
+    if _is_newcomer(copy):
         return f"this node has no leader. Check {copy.needed}"
     return local_cause(copy, seconds) or f"no majority of the cluster could be reached in time. Check {copy.needed}"
 
@@ -76,7 +82,7 @@ def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
         return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
     if cause := local_cause(copy, seconds):
         return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {cause}")
-    who = "majority of the cluster" if copy.status().waiting_for is None else "leader"
+    who = "leader" if _is_newcomer(copy) else "majority of the cluster"
     return ReadTimeout(
         f"no {who} confirmed within {rounded(seconds)} s that this node is up to date: check "
         f"{copy.needed}. Until then, only plain reads of this node's own copy work"
@@ -155,7 +161,8 @@ def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError
             f"this write was sent, but not confirmed within {rounded(seconds)} s: {cause}. The write may or may not be "
             "applied. To find out, read from the same dict with linearizable=True, before you close it"
         )
-    link = "" if copy.status().unreachable_leader is None else f". First check {copy.needed}"
+    status = copy.status()
+    link = f". First check {copy.needed}" if status.unreachable_leader or status.waiting_for else ""
     return OutcomeUnknown(
         f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
         f"applied. To find out, read from the same dict with linearizable=True, before you close it{link}"

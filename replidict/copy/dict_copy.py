@@ -316,13 +316,15 @@ class DictCopy(ABC):
     def needed(self) -> str:
         """The part of an error message that says what to check if no leader can be reached."""
         status = self.status()
-        if status.waiting_for is not None:
+        if status.waiting_for is not None and not status.cluster_id:
             return f"why {status.address} is not a member yet: it is waiting for {status.waiting_for}"
         if status.unreachable_leader is not None:
             return (
                 f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "
                 "down, although other members reach both"
             )
+        if status.waiting_for is not None:
+            return f"the members: {status.address} is waiting for {status.waiting_for}"
         return "that a majority of the peers is running and reachable"
 
     @abstractmethod

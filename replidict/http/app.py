@@ -364,14 +364,15 @@ class Endpoints:
             raise Problem("closed", "the node has stopped; its log says why")
         if status.stuck_on is not None:
             raise Problem("stuck", f"it has waited for its {status.stuck_on} for {status.stuck_seconds:.0f} s")
-        waiting = {} if status.waiting_for is None else {"waiting_for": status.waiting_for}
+        # A member's text names its directory, and a probe needs no token.
+        waiting = {} if status.cluster_id else {"waiting_for": status.waiting_for}
         return JSONResponse({"status": "ok", **waiting})
 
     async def readyz(self, request: Request) -> Response:
         """GET /readyz: whether there is a leader and this node has applied all writes that were acknowledged before the
         request."""
         status = self._dict.status()
-        if status.waiting_for is not None:
+        if status.waiting_for is not None and not status.cluster_id:
             raise Problem("not-ready", f"this node is not a member yet, and is waiting for {status.waiting_for}")
         if status.read_only is not None:
             raise Problem("not-ready", "this node has lost its files, and is read-only; its log says what to do")

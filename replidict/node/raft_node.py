@@ -6,7 +6,7 @@ It has no thread, sockets or clock of its own. Its owner provides them, and call
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
@@ -29,6 +29,8 @@ from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.node.feature_level import FeatureLevel
+from replidict.node.founder_check import FounderCheck
+from replidict.node.missing_leader import why_no_leader
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol.peer_messages import Archived
@@ -162,6 +164,10 @@ class RaftNode(DictCopy, EngineListener):
         )
         self.member_file: MemberFile | None = None
         """Set by the owner of a node that can have other members."""
+        self.founder_check: FounderCheck | None = None
+        """Likewise."""
+        self.given_peers: Sequence[str] = ()
+        """The addresses of `peers=`, and this node's own. They only serve to explain errors."""
         self.newcomer: Newcomer | None = None
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
         if store.promises is not None:
@@ -227,6 +233,8 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def before_sending(self) -> None:
+        if self.founder_check is not None and not self.founder_check.is_over:
+            self.founder_check.step()
         self.feature_level.step()
         self._limit_keeper.step()
         self.cluster_clock.step()
@@ -368,15 +376,9 @@ class RaftNode(DictCopy, EngineListener):
         """See `Status.waiting_for`."""
         if (newcomer := self.newcomer) is not None:
             return newcomer.waiting_for
-        engine = self.engine
-        if engine.refused_by is None or engine.log.last_index:
+        if self.failure is not None or self.read_only is not None:
             return None
-        return (
-            f"an operator, because it was started with an empty directory, and {engine.refused_by} knows another node "
-            f"at its address. If the volume of {engine.state.directory} is not mounted, mount it and restart this "
-            f"node. If its data is lost, remove {engine.address} from the cluster, then start it with a new directory "
-            f"and join={engine.refused_by}"
-        )
+        return why_no_leader(self.engine, self.founder_check, self.given_peers)
 
     @property
     @override

@@ -36,7 +36,8 @@ from replidict.storage.directory import supersede
 #    `LeaderDeath`) votes immediately, and stands for election itself after a short random time.
 # 6. A leader that has not heard from a majority for an election timeout steps down (6.2).
 # 7. A node that was told that its cluster was recovered elsewhere may have to abstain from elections (see
-#    `Superseded`). So may a founder that has lost its disk (see `Engine.on_identity_conflict`).
+#    `Superseded`). So may a founder that has lost its disk (see `Engine.on_identity_conflict`), and one that might
+#    found a second cluster (see `node.founder_check`).
 
 
 logger = Logger(__name__)
@@ -64,6 +65,9 @@ class Elections:
         self._heard_leader_at = state.clock() if self._has_others() else -inf
         self._led_at: float | None = None
         self._abstain_until = -inf
+        self.is_held_back = False
+        """Set while this founder must not found its cluster. It is independent of `abstain`, so neither lifts the
+        other."""
         self._hurried_until = self._busy_at = -inf
         self._deadline = state.clock()
         if self._has_others():
@@ -274,7 +278,7 @@ class Elections:
     @property
     def abstains(self) -> bool:
         """Whether this node must not vote or stand for election at the moment (rule 7)."""
-        return self.led_at is None and self._state.clock() < self._abstain_until
+        return self.led_at is None and (self.is_held_back or self._state.clock() < self._abstain_until)
 
     def _may_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
         state = self._state

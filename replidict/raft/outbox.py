@@ -57,6 +57,9 @@ class TransportInterface(Protocol):
     def probe(self, node: Node) -> None:
         """Check whether a process still listens at the address of a node that closed its connection."""
 
+    def why_disconnected(self, address: str) -> str:
+        """Return what was last heard of a peer that is not connected, or an empty string. Thread-safe."""
+
     def tick(self, now: float) -> None:
         """Connect to peers, send pings, and close connections that have failed or timed out."""
 

@@ -120,9 +120,7 @@ class Discovery(HelperThread):
                 with Client(address, security=self._security, timeout=self._timeout, any_name=True) as client:
                     return ask(client)
             except (ReplidictError, ValueError) as error:
-                why = str(error).removeprefix(f"no connection to {address}: ").removeprefix(f"{address} refuses it: ")
-                # The other node sees this one as a client.
-                return printable(re.sub(r"\b(a|this) client\b", "this node", why), REASON_MAX)
+                return why_call_failed(address, error)
 
         self._check_running()
         calls = {each: CallInThread(partial(ask_one, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
@@ -240,6 +238,12 @@ class Discovery(HelperThread):
         ):
             return True
         return state.leader is not None and client.request(GetStatusRequest).status.leader is not None
+
+
+def why_call_failed(address: str, error: Exception) -> str:
+    """Return why this node's call to another one has failed. The other node has seen this one as a client."""
+    why = str(error).removeprefix(f"no connection to {address}: ").removeprefix(f"{address} refuses it: ")
+    return printable(re.sub(r"\b(a|this) client\b", "this node", why), REASON_MAX)
 
 
 def _is_other(cluster_id: str, node: RaftNode) -> bool:

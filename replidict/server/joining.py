@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, SecurityError
@@ -22,6 +23,8 @@ logger = Logger(__name__)
 
 CALL_SECONDS = 3.0  # how long the first attempt to connect may take; each further one may take as long as all before it
 RETRY_PAUSE = 0.2  # how long to wait between attempts, in seconds
+
+Returned = TypeVar("Returned")
 
 
 @dataclass(frozen=True)
@@ -46,6 +49,18 @@ class Joiner:
         nevertheless. Raises `ValueError` if the new node's address is invalid, and `SecurityError` or another
         `ReplidictError` if the cluster refuses the node.
         """
+        return self._repeat(lambda client, seconds: self.ask(client, node_id, seconds))
+
+    def join_other_cluster(self, founder: schema.Identity) -> InitialState | None:
+        """Like `join_cluster`, for a founder. Returns None if `member` is of the founder's own cluster, which may need
+        its vote to elect a leader."""
+
+        def ask_if_other(client: Client, seconds: float) -> InitialState | None:
+            return None if client.cluster_id == founder.cluster_id else self.ask(client, founder.node_id, seconds)
+
+        return self._repeat(ask_if_other)
+
+    def _repeat(self, ask: Callable[[Client, float], Returned]) -> Returned:
         address = self.address
         member = self.member
         seconds = self.seconds
@@ -58,7 +73,7 @@ class Joiner:
                 with Client(
                     member, security=self.security, timeout=min(left, max(CALL_SECONDS, seconds - left))
                 ) as client:
-                    return self.ask(client, node_id, max(deadline - clock(), 0.0))
+                    return ask(client, max(deadline - clock(), 0.0))
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
                 unknown = unknown or isinstance(error, OutcomeUnknown)
                 why: ReplidictError = error

@@ -38,6 +38,7 @@ from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
 from replidict.node.archiving import Archiving
 from replidict.node.backups import Automatic, Backups
 from replidict.node.file_check import FileCheck
+from replidict.node.founder_check import FounderCheck
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.node.upload_origin import NodeOrigin
@@ -63,6 +64,7 @@ from replidict.server.discovery import Discovery
 from replidict.server.founding_guard import FoundingGuard
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
 from replidict.server.local_clients import LocalClients
+from replidict.server.peer_lists import StatusCalls, join_instead, take_correction
 from replidict.server.repairing import Repairer
 from replidict.server.request_handler import RequestHandler, remove_unsent_backups
 from replidict.server.supersede_notifier import supersede_notifiers
@@ -157,6 +159,7 @@ class NodeRunner(ThreadRunner):
         self._is_of_parent = False
         self._node_process: NodeProcessState | None = None
         self._helpers: list[HelperThread] = []
+        self._status_calls: StatusCalls | None = None
         self._security_settings = settings.security
         options = settings.options
         with ExitStack() as cleanup:
@@ -283,6 +286,9 @@ class NodeRunner(ThreadRunner):
             cleanup.callback(self.history.stop)
             if security is not None:
                 self.node.member_file = MemberFile(self.node.engine)
+                self._status_calls = StatusCalls(security, Timeouts.of(options).handshake)
+                self.node.founder_check = FounderCheck(self.node.engine, self._status_calls.begin)
+                self.node.given_peers = settings.founders
             self.node.recover()
             self.history.begin()
             return cleanup.pop_all()
@@ -320,6 +326,10 @@ class NodeRunner(ThreadRunner):
         except OSError as error:
             raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
         store = _connect_store(directory, durability, log_retain, cleanup)
+        if join is None:
+            take_correction(store, address, settings.founders)
+        elif not joined:
+            joined = join_instead(store, settings.listen, join)
         members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
         own = store.identity.address
         has_moved = named_among([own], address) != own
@@ -343,9 +353,9 @@ class NodeRunner(ThreadRunner):
         return store
 
     def _check_founders(self, founders: list[str]) -> None:
-        """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because `peers=` applies
-        only at the first start, and the members may have changed since. But if this node founded its cluster alone, the
-        peers can't be members. In that case, this raises `ValueError`."""
+        """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because the members may have
+        changed since the cluster was founded. But if this node founded its cluster alone, the peers can't be members.
+        In that case, this raises `ValueError`."""
         members = self.node.engine.state.members
         if len(founders) == 1 or {members.named(founder) for founder in founders} == members.all:
             return
@@ -414,7 +424,7 @@ class NodeRunner(ThreadRunner):
         self._automatic.join(self._stuck_after)
         self.history.join(self._stuck_after)
         self.file_check.join(self._stuck_after)
-        for part in (*self._helpers, *self._request_handlers, self._attached, self._connected):
+        for part in (*self._helpers, *self._request_handlers, self._attached, self._connected, self._status_calls):
             if part is not None and part is not self._automatic:
                 part.join()
 
@@ -464,6 +474,8 @@ class NodeRunner(ThreadRunner):
             self._attached.close(error)
         self._connected.close(error)
         super()._ending(error)
+        if self._status_calls is not None:
+            self._status_calls.stop()
         for handler in self._request_handlers:
             handler.close()
         self.backups.end(error)
@@ -557,6 +569,12 @@ def _move(store: Store, path: Path, settings: NodeSettings, security: Security) 
 def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
     """Return the error for a directory that is opened with `address` but belongs to the node `owner`. `alone` means
     that the owner has no peers."""
+    if owner == NO_NETWORK:
+        return ValueError(
+            f"{path} has a dict that was created without an address, so it can't be opened as {address}. To make it "
+            f"the first node of a cluster, close it and run: replidict recover {path} --address {address}. Then open "
+            f"it with that address and without peers=, and start each other node with join={address}"
+        )
     text = (
         f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
         "another directory"
@@ -574,7 +592,7 @@ def founded_alone(path: Path, address: str) -> ValueError:
         f"{path}: {address} founded a cluster alone, and the peers= are not in it, so they would never see what is "
         "written here. To form a cluster with them, give this node an empty directory: what is in this one is not "
         "taken along. To keep it, leave out peers= here, and start each peer with an empty directory and "
-        f"join={address}"
+        f"join={address}. Peers that were already started with peers= may have founded a cluster of their own"
     )
 
 

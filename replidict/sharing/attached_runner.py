@@ -156,6 +156,7 @@ class AttachedRunner(RemoteRunner):
     def _connect(self) -> None:
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
+        has_asked_to_leave = False
         while True:
             give_up_if_cancelled()
             refusal: ValueError | ReplidictError | None = None
@@ -164,6 +165,11 @@ class AttachedRunner(RemoteRunner):
                 with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
                     body = unix.ask(sock, hello, max(deadline - clock(), PAUSE))
                     if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
+                        if not has_asked_to_leave and self._has_other_peers(reply):
+                            has_asked_to_leave = True
+                            with sock:
+                                exchange(sock, msg.Leave())
+                            continue
                         self._unused = sock
                         refusal = self._check(reply)
                         if refusal is None:
@@ -185,6 +191,15 @@ class AttachedRunner(RemoteRunner):
         if lock:  # otherwise, another program was faster
             self._start_node(lock)
         return True
+
+    def _has_other_peers(self, reply: msg.FromNode) -> bool:
+        """Whether this program's `peers=` or `join=` may correct that of the node process. That process outlives a
+        killed program for a moment, and is then asked to leave. It stays if another program is using it."""
+        running = reply.settings if isinstance(reply, msg.Attached) else None
+        wanted = self._settings
+        if running is None or wanted is None or (len(wanted.founders) == 1 and wanted.join is None):
+            return False
+        return (wanted.founders, wanted.join) != (running.founders, running.join)
 
     def _attach_timeout(self) -> ReplidictError:
         """Return the error for a program that could not attach in time."""

@@ -43,6 +43,7 @@ from replidict.storage.damage import (
     is_damage,
 )
 from replidict.storage.database import path_of
+from replidict.storage.directory import InitialState, write_initial_metadata
 from replidict.storage.disk_space import COMMIT_BYTES, NO_ROOM, DiskSpace
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
@@ -297,6 +298,28 @@ class Store:
         self.members = members
         self.promises = None
         self.joined_at = members.index
+
+    @property
+    def is_empty_founder(self) -> bool:
+        """Whether this node was created with `peers=`, still has those members, and has never had a log entry."""
+        members = self.members
+        has_first_members = members.index == 0 and len(members.voters) > 1
+        return has_first_members and members.autopilot is None and self.log.last_index == 0
+
+    @property
+    def has_promised_nothing(self) -> bool:
+        """Whether this is an empty founder that has never voted, so that no other node counts on it."""
+        return self.is_empty_founder and self.term == 0
+
+    def begin_anew(self, address: str, beginning: InitialState) -> None:
+        """Write that this node, which has promised nothing, belongs to another cluster."""
+        with self._write(), self._transaction():
+            write_initial_metadata(self._db, address, beginning)
+            metadata = schema.read_metadata(schema.metadata_rows(self._db))
+        self.identity = metadata["identity"]
+        self.members = metadata["members"]
+        self.pins = metadata["pins"]
+        self.joined_at = beginning.members.index
 
     # -- writing --------------------------------------------------------------------------------------------------
 

@@ -76,6 +76,9 @@ class Pair:
         self._logged: set[str] = set()  # the kinds of failures logged since the last connection
         self._met = False  # whether the peer has ever connected
         self._missed_since = inf
+        self._why_lost = ""  # why the last connection has ended
+        self.why_failed = ""
+        """Why the last attempt to connect has failed, if there was one since the last connection."""
 
     @property
     def greater(self) -> bool:
@@ -115,14 +118,23 @@ class Pair:
         self._logged.clear()
         self._met = True
         self._missed_since = inf
+        self.why_failed = ""
 
-    def lost(self, now: float) -> bool:
+    def lost(self, now: float, why: str) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
         brief = now < self._turned_at + MISSED_CALL
         self.live = None
         self._turned_at = now
+        self._why_lost = why
         self._wait(now)
         return brief
+
+    def last_heard(self, now: float) -> str:
+        """Return why there is no connection, or an empty string if nothing is known yet. Thread-safe."""
+        if not self._why_lost:
+            return self.why_failed
+        lost = f"the connection ended {now - self._turned_at:.0f} s ago: {self._why_lost}"
+        return f"{lost}; since then: {self.why_failed}" if self.why_failed else lost
 
     def unreachable(self, now: float, code: str) -> int | None:
         """Record a failed attempt to connect. Returns the level at which to log the failure, or None if one of the same
@@ -236,6 +248,7 @@ class Dialing:
 
     def failed(self, peer: Pair, now: float, code: str, text: str) -> None:
         """Handle a failed attempt to connect."""
+        peer.why_failed = text
         level = peer.unreachable(now, code)
         if level is not None:
             self.log(peer, now, level, text)

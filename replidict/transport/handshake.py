@@ -591,8 +591,8 @@ class WireSession:
                          "recovered. To bring that node back, empty its directory")  # fmt: skip
         if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
             self._refuse("cluster", f"{it} belongs to another cluster than {me.address or 'this client'}: check "
-                         "address= and peers= of both, and that neither runs on a copied directory. Only the first "
-                         "start reads peers=: to correct it on a node without data, empty its directory")  # fmt: skip
+                         "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
+                         "running cluster, use join=")  # fmt: skip
         if hello.address == me.address:
             self._refuse("address", f"two nodes go by the address {it}: give each its own address=")
         if self.is_client:

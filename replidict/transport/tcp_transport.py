@@ -285,6 +285,11 @@ class TcpTransport(Transport):
             self._dialing.probe(peer)
             self.due = -inf
 
+    def why_disconnected(self, address: str) -> str:
+        """Return what was last heard of a peer that is not connected, or an empty string. Thread-safe."""
+        peer = self._peers.get(address)
+        return "" if peer is None else peer.last_heard(self._clock())
+
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
         self._encoded = (None, b"")
@@ -500,7 +505,7 @@ class TcpTransport(Transport):
             return
         now = self._clock()
         if peer.live is connection:
-            brief = peer.lost(now)
+            brief = peer.lost(now, text)
             if code in ("protocol", "tls"):
                 self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
             else:
@@ -631,6 +636,10 @@ class NoTransport(Transport):
 
     def probe(self, node: Node) -> None:
         """Do nothing: there are no peers."""
+
+    def why_disconnected(self, address: str) -> str:
+        """Return nothing: there are no peers."""
+        return ""
 
     def tick(self, now: float) -> None:
         """Do nothing: there are no connections."""

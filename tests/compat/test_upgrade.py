@@ -29,7 +29,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import survivors
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
 from tests.compat import old_release
-from tests.compat.old_release import LOWER
+from tests.compat.old_release import LOWER, PREVIOUS
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
@@ -588,3 +588,13 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
 
 def releases(node: Process) -> dict[str, str]:
     return {address: release for address, _, release in node.do("members")}
+
+
+def test_founders_of_both_releases(make: Nodes) -> None:
+    """They found a cluster together. A later founder that lists the older one is told to join instead."""
+    old, new, late = own_addresses(3)
+    nodes = [make.new(PREVIOUS, old, [new]), make.new(None, new, [old])]
+    start_all(nodes)
+    wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
+    stranger = make.new(None, late, [old]).start()
+    wait_until(lambda: f"join={old}" in (stranger.status()["waiting_for"] or ""), "it has found the cluster")

@@ -90,14 +90,29 @@ def test_the_exercise(tmp_path: Path) -> None:
         assert len({state["cluster_id"] for state in states}) == 1 and len({state["node_id"] for state in states}) == 3
 
 
-def test_a_member_that_joins_itself_is_warned_before_it_needs_a_repair(tmp_path: Path) -> None:
+def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
     """One member is in this position whenever all machines have the same `--join`."""
     with solo(tmp_path) as (founder, raft, _):
         assert founder.end(signal.SIGTERM) == 0
     node = Serve(tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{ports(1)[0]}", f"--join=localhost:{raft}")
     with all_closed([node]):
         node.start()
-        assert re.search("WARNING.*own address.*repair itself.*another member", node.log)
+
+
+def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
+    """The command shows why the node has no leader. With `--join`, the same directory enters the cluster."""
+    with solo(tmp_path) as (_, raft, _):
+        own, http = ports(2)
+        addresses = f"--addr=localhost:{own}", f"--http=:{http}"
+        founder = Serve(tmp_path, "new", *addresses, f"--peer=localhost:{raft}")
+        joiner = Serve(tmp_path, "new", *addresses, f"--join=localhost:{raft}")
+        with all_closed([founder, joiner]):
+            founder.start()
+            wait_until(lambda: f"join=localhost:{raft}" in founder.log, "it has found the cluster")
+            assert f"join=localhost:{raft}" in run("status", f"--node=localhost:{own}").stdout
+            assert founder.end(signal.SIGTERM) == 0
+            joiner.start()
+            is_ready(f"http://localhost:{http}")
 
 
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:

@@ -170,17 +170,16 @@ def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
             assert other == {"k": "v"}
 
 
-def test_a_founder_that_never_met_the_others(tmp_path: Path) -> None:
-    """A new node that was started with peers= instead of join= has founded a cluster of its own, which never gets a
-    leader. When it is started with join= later, the error says so. Founders of the running cluster may have join=."""
+def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -> None:
+    """A founder may be started with a join= that names another founder, who needs its vote. A new node that was started
+    with peers= instead of join= can still join."""
     *founders, newcomer = free_addresses(4)
     open_member(tmp_path, founders, 1).close()
     open_member(tmp_path, [*founders, newcomer], 3).close()
-    with open_member(tmp_path, founders, 0):
-        with pytest.raises(ValueError, match=r"a different cluster than .* give this node an empty directory"):
-            ReplicatedDict(tmp_path / "n3", address=newcomer, join=founders[0])
-        with ReplicatedDict[Any, Any](tmp_path / "n1", address=founders[1], join=founders[0]) as second:
-            assert second.wait_ready(30)
+    stack.enter_context(open_member(tmp_path, founders, 0))
+    for name, address in ("n1", founders[1]), ("n3", newcomer):
+        d = stack.enter_context(ReplicatedDict(tmp_path / name, address=address, join=founders[0], timeout=60))
+        assert d.wait_ready(30)
 
 
 @pytest.mark.parametrize("share", [False, True])

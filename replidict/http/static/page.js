@@ -55,7 +55,10 @@ function noticeOf({status, members}) {
   if (status.role === "removed") return ["This node is no longer a member of its cluster, and has stopped.", "bad"];
   if (status.read_only) return [status.read_only, "bad"];
   if (status.stuck_on) return [`This node is stuck on its ${status.stuck_on}. See its log for the reason.`, "bad"];
-  if (status.waiting_for) return [`This node is not a member yet. It is waiting for ${status.waiting_for}.`, "bad"];
+  if (status.waiting_for && !status.applied_index) {
+    const state = status.cluster_id ? "has had no leader yet" : "is not a member yet";
+    return [`This node ${state}. It is waiting for ${status.waiting_for}.`, "bad"];
+  }
   if (status.other_cluster.length) {
     const found = `There is a second cluster at ${listed.format(status.other_cluster)}`;
     return [`${found}. The two share no data. See the log of this node for what to do.`, "bad"];

@@ -484,6 +484,10 @@ class SimulatedTransport(Transport):
         """Check whether the process of a peer that has closed its connection still exists."""
         self._network.probe(self._closed[node.id], self.address)
 
+    def why_disconnected(self, address: str) -> str:
+        """Return nothing: the trace has the reasons."""
+        return ""
+
     def tick(self, now: float) -> None:
         """Do nothing: the network schedules its own timers."""
 

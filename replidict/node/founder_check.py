@@ -1,0 +1,185 @@
+"""Keeps a founder with `peers=` from founding a second cluster beside one that is running at a peer's address.
+
+This module has no socket or thread. Its owner provides the function that asks an address for its status.
+
+Rules:
+
+1. A founder with term 0 and an empty log asks all its peers, in parallel. It asks as a client, because a node of
+   another cluster refuses the handshake of a member, and anybody can forge that refusal.
+2. It neither votes nor stands until each peer is connected or has answered that it has no entries, but it waits for at
+   most `FIRST_WAIT` seconds. A refused connection is no answer, because that node may be restarting. The founder goes
+   on asking afterwards.
+3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
+   doesn't count, or one founder with a typo would hold up all the others.
+4. While an address is taken, the founder neither votes nor stands. Only another answer from that address frees it, and
+   silence doesn't. The file `taken` lists these addresses, so a restart doesn't either.
+5. The check is over once the founder's own cluster has had a leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from replidict.errors import ReplidictError, StorageError, printable
+from replidict.raft.engine import Engine
+from replidict.runtime.threads import Call
+from replidict.status import Status
+from replidict.storage.atomic_files import remove, write_atomically
+
+TAKEN = "taken"
+
+FIRST_WAIT = 3.0  # seconds
+PAUSES = 0.2, 1.0  # between two questions to an address, during the first wait and after it, in seconds
+
+StatusAt = Callable[[str], Call[Status]]
+"""Begins to ask the node at an address for its status. The call ends in time, or fails with `ReplidictError`."""
+
+
+def has_entries(status: Status) -> bool:
+    """Whether a node has stored or applied any log entry. A restored node has an empty log, and a restarted one may not
+    have applied its log yet."""
+    return status.log_entries > 0 or status.applied_index > 0
+
+
+class FounderCheck:
+    """The check of one node. It does nothing unless that is a new founder. Only the node's thread may call `step`."""
+
+    def __init__(self, engine: Engine, status_at: StatusAt) -> None:
+        """Raises `StorageError` if the file `taken` can't be read."""
+        self._engine = engine
+        self._status_at = status_at
+        self._path = engine.state.directory / TAKEN
+        self._calls: dict[str, Call[Status]] = {}
+        self._asked_at: dict[str, float] = {}
+        self._wait_until: float | None = None
+        # Other threads read these, so they are replaced, never changed.
+        self.taken = self._read_taken()
+        """The addresses at which another cluster was found."""
+        self.awaited = frozenset(engine.peers)
+        """The addresses for which the founder is still waiting (rule 2)."""
+        self.strangers: dict[str, str] = {}
+        """Describes each address whose last answer came from a node of another cluster."""
+        self.failures: dict[str, str] = {}
+        """Why the last question to an address has failed, if it has."""
+        self.is_over = False
+        if self._is_needless() or (engine.state.term > 0 and not self.taken):
+            self._end()
+        else:
+            engine.elections.is_held_back = True
+
+    def _is_needless(self) -> bool:
+        engine = self._engine
+        return engine.elections.led_at is not None or not engine.store.is_empty_founder
+
+    def _end(self) -> None:
+        self.is_over = True
+        self.taken = frozenset()
+        self.awaited = frozenset()
+        self.strangers = {}
+        self.failures = {}
+        self._engine.elections.is_held_back = False
+        remove(self._path)
+
+    def step(self) -> None:
+        """Take the answers that have arrived, ask again, and decide whether the node may take part in elections."""
+        if self._is_needless():
+            self._end()
+            return
+        engine = self._engine
+        now = engine.clock()
+        if self._wait_until is None:
+            self._wait_until = now + FIRST_WAIT
+        pause = PAUSES[now >= self._wait_until]
+        for address, peer in engine.peers.items():
+            if address in self._calls and self._calls[address].done():
+                self._on_result(address, self._calls.pop(address))
+            if peer.connected:
+                self._on_connected(address)
+            elif address not in self._calls and now >= self._asked_at.get(address, -inf) + pause:
+                self._asked_at[address] = now
+                self._calls[address] = self._status_at(address)
+        if now >= self._wait_until:
+            self.awaited = frozenset()
+        engine.elections.is_held_back = bool(self.taken or self.awaited)
+        if self.taken:
+            engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight
+
+    def _on_connected(self, address: str) -> None:
+        self.awaited -= {address}
+        self._note(address)
+        self._set_taken(self.taken - {address})
+
+    def _on_result(self, address: str, call: Call[Status]) -> None:
+        try:
+            status = call.result()
+        except ReplidictError as error:
+            self._on_silence(address, str(error))
+        else:
+            self._on_answer(address, status)
+
+    def _on_silence(self, address: str, why: str) -> None:
+        self._note(address, failure=why)
+
+    def _on_answer(self, address: str, status: Status) -> None:
+        # A node of this cluster that has entries is awaited until it connects, because it may know that this founder
+        # has lost its disk.
+        if not has_entries(status):
+            self.awaited -= {address}
+        is_foreign = self._is_foreign(status)
+        self._note(address, stranger=_describe_foreign(status) if is_foreign else "")
+        if is_foreign and has_entries(status):
+            self._set_taken(self.taken | {address})
+        else:
+            self._set_taken(self.taken - {address})
+
+    def _is_foreign(self, status: Status) -> bool:
+        return status.cluster_id != self._engine.store.identity.cluster_id
+
+    def _note(self, address: str, *, stranger: str = "", failure: str = "") -> None:
+        self.strangers = {**self.strangers, address: stranger}
+        self.failures = {**self.failures, address: failure}
+
+    def _set_taken(self, taken: frozenset[str]) -> None:
+        if taken == self.taken:
+            return
+        state = self._engine.state
+        is_news = taken > self.taken
+        self.taken = taken
+        if is_news:
+            state.warn("a second cluster", f"founds no cluster, and is waiting for {self.objection()}")
+        try:
+            write_atomically(self._path, "".join(f"{address}\n" for address in sorted(taken)))
+        except StorageError as error:
+            state.warn(TAKEN, f"{error}. If this node is restarted, it must find the other cluster again")
+
+    def _read_taken(self) -> frozenset[str]:
+        """Return the addresses that were taken in the last run, without those that a corrected list has dropped."""
+        try:
+            listed = self._path.read_text(encoding="utf-8", errors="replace").split()
+        except FileNotFoundError:
+            return frozenset()
+        except OSError as error:
+            raise StorageError(f"{self._path}: can't be read: {error}") from error
+        return frozenset(self._engine.peers.keys() & listed)
+
+    def objection(self) -> str | None:
+        """Return what the founder is waiting for if an address is taken, and None otherwise. Thread-safe."""
+        if not (taken := self.taken):
+            return None
+        address = min(taken)
+        return (
+            f"an operator, because {address} belongs to another cluster that already has data, and peers= would found "
+            f"a second one beside it. To join that cluster, start this node with join={address} instead of peers=. If "
+            f"{address} is in peers= by mistake, correct the list"
+        )
+
+
+def _describe_foreign(status: Status) -> str:
+    if not status.cluster_id:
+        return "it was started with discover=, and is not a member of any cluster yet"
+    members = printable(", ".join(sorted([status.address or "", *status.peers])))
+    return (
+        f"it belongs to another cluster, with the members {members}: all founders need the same addresses in address= "
+        "and peers=, spelled the same way"
+    )

@@ -1,0 +1,68 @@
+"""Explains why a member has no leader: which members it knows, and what it last heard of each. Any thread may ask."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from replidict.node.founder_check import FounderCheck
+from replidict.raft.engine import Engine
+from replidict.raft.state import Peer
+
+
+def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[str]) -> str | None:
+    """Return what a member is waiting for, or None if it has a leader that can commit. `given` are the addresses of
+    `peers=` and the node's own, if it was opened with that."""
+    state = engine.state
+    peers = dict(state.peers)
+    has_majority = state.members.is_majority({state.address, *(name for name in peers if peers[name].connected)})
+    leader = peers.get(state.leader or "")
+    if not peers or (state.is_leader and has_majority) or (leader is not None and leader.connected):
+        return None
+    if engine.refused_by is not None and not engine.log.last_index:
+        return _lost_directory(engine, engine.refused_by)
+    if check is not None and (objection := check.objection()) is not None:
+        return objection
+    shown = state.shown()
+    news = {shown.get(name, name): _news_of(peer, engine, check) for name, peer in peers.items()}
+    news[engine.address] = "this node"
+    voters = len(state.members.voters)
+    if not has_majority:
+        wanted = f"a majority: {voters // 2 + 1} of the {voters} voters must have the dict open at the same time"
+    elif check is not None and check.awaited:
+        wanted = "the first answers of the other founders"
+    else:
+        wanted = "the voters to elect a leader"
+    members = ", ".join(f"{address} ({news[address]})" for address in sorted(news))
+    return f"{wanted}. The directory {state.directory} has the members {members}{_difference(engine, given)}"
+
+
+def _news_of(peer: Peer, engine: Engine, check: FounderCheck | None) -> str:
+    if peer.connected:
+        return "connected"
+    why = engine.transport.why_disconnected(peer.address)
+    if check is not None:
+        why = check.strangers.get(peer.address) or why or check.failures.get(peer.address, "")
+    return why or "it has not connected yet"
+
+
+def _difference(engine: Engine, given: Sequence[str]) -> str:
+    """Return a sentence about `peers=` if that doesn't name the members, and otherwise an empty string."""
+    members = engine.state.members
+    if len(given) > 1:
+        if {members.named(address) for address in given} == members.all:
+            return ""
+        return f". They differ from peers= ({', '.join(given)}), which changes them only before the first election"
+    if not engine.store.has_promised_nothing:
+        return ""
+    return (
+        ". They come from the peers= of an earlier start. To change them, give another peers=, or join=. To run this "
+        "node alone, give it an empty directory"
+    )
+
+
+def _lost_directory(engine: Engine, witness: str) -> str:
+    return (
+        f"an operator, because it was started with an empty directory, and {witness} knows another node at its "
+        f"address. If the volume of {engine.state.directory} is not mounted, mount it and restart this node. If its "
+        f"data is lost, remove {engine.address} from the cluster, then start it with a new directory and join={witness}"
+    )

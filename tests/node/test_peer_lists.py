@@ -1,0 +1,147 @@
+"""Mistakes in `peers=`, with real nodes. `tests/simulator/test_peer_lists.py` shows that each condition is needed."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict
+from replidict.server import peer_lists
+from tests.support.clusters import Dict, free_addresses, leader_of, node_of, wait_until
+from tests.support.wire import SECRET
+
+Start = Callable[..., Dict]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Opens the node at an address, in a directory that is named after its port."""
+    with ExitStack() as stack:
+
+        def start(address: str, **arguments: Any) -> Dict:
+            path = tmp_path / address.rpartition(":")[2]
+            return stack.enter_context(ReplicatedDict(path, address=address, **{"timeout": 60, **arguments}))
+
+        yield start
+
+
+def fails_with(d: Dict, text: str) -> None:
+    """Wait until the status explains why the node has no leader. The errors of a write and a read must say the same."""
+    wait_until(lambda: re.search(text, d.status().waiting_for or "") is not None, f"the status says {text}")
+    with pytest.raises((NotCommitted, OutcomeUnknown), match=text):
+        d.set("key", "value", timeout=0.05)
+    with pytest.raises((ReadTimeout, NotCommitted), match=text):
+        d.barrier(timeout=0.05)
+
+
+@pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
+def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
+    """New nodes that list one with data found no second cluster. With `join=`, their directories get its data."""
+    old, *new = addresses = free_addresses(3)
+    start(old, **how)["order"] = "paid"
+    for address in new:
+        with start(address, peers=addresses, **how) as d:
+            fails_with(d, f"{old} belongs to another cluster.* join={old} instead of peers=")
+            node_id = d.status().node_id
+    d = start(new[-1], join=old, **how)
+    assert d.get("order", linearizable=True) == "paid"
+    assert d.status().node_id == node_id
+
+
+def test_a_typo_is_corrected(start: Start) -> None:
+    """The error names the members, and those of the peer that disagrees. The corrected list then works."""
+    a, b, c, typo = free_addresses(4)
+    start(b, peers=[a, c])
+    with start(a, peers=[b, typo]) as d:
+        fails_with(d, rf"{b} \(it belongs to another cluster, with the members .*{c}")
+        fails_with(d, rf"{typo} \(Connection refused")
+    start(c, peers=[a, b])["key"] = "value"
+    assert start(a, peers=[b, c]).get("key", linearizable=True) == "value"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> None:
+    """That node process is still running when the corrected program starts."""
+    a, b, typo = free_addresses(3)
+    opening = f"d = ReplicatedDict({str(tmp_path)!r}, address={a!r}, peers=[{typo!r}], share=True, timeout=60)"
+    program = f"import os\nfrom replidict import ReplicatedDict\n{opening}\nd.status()\nos._exit(0)"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+    with ReplicatedDict[Any, Any](tmp_path, address=a, peers=[b], share=True, timeout=60) as d:
+        wait_until(lambda: bool(d.status().peers), "the node has reported")
+        assert d.status().peers == (b,)
+
+
+def test_without_a_list_the_members_stay(start: Start, tmp_path: Path) -> None:
+    """The error names the directory and its members. A join that fails changes nothing."""
+    own, peer = free_addresses(2)
+    start(own, peers=[peer]).close()
+    with pytest.raises(NotCommitted, match="could not join"):
+        start(own, join=peer, timeout=0.1)
+    fails_with(start(own), f"directory {re.escape(str(tmp_path))}.* {peer} .*earlier start.*empty directory")
+
+
+def test_a_timeout_says_who_has_left(start: Start) -> None:
+    """This is what the last of three short scripts sees. The error also says if `peers=` names other members."""
+    a, b, other = free_addresses(3)
+    nodes = [start(a, peers=[b]), start(b, peers=[a])]
+    leader_of(nodes)
+    wait_until(lambda: nodes[0].status().waiting_for is None, "it waits for nothing")
+    nodes[1].close()
+    fails_with(nodes[0], rf"2 of the 2 voters must have the dict open at the same time.*{b} \(the connection ended")
+    nodes[0].close()
+    fails_with(start(a, peers=[other]), rf"the members .*{b}.* differ from peers= .*{other}")
+
+
+def test_a_secret_on_one_node_only(start: Start) -> None:
+    """The refusal reaches the callers on both nodes."""
+    addresses = free_addresses(2)
+    nodes = [start(addresses[0], peers=addresses, secret=SECRET), start(addresses[1], peers=addresses)]
+    for d in nodes:
+        fails_with(d, "the same tls= or secret=")
+
+
+def test_two_spellings_of_an_address(start: Start) -> None:
+    """The errors on both nodes show the other spelling, and `address=` can be corrected along with `peers=`."""
+    addresses = free_addresses(2)
+    by_name = [address.replace("127.0.0.1", "localhost") for address in addresses]
+    first = start(addresses[0], peers=addresses)
+    with start(by_name[1], peers=by_name) as second:
+        fails_with(first, f"{by_name[1]}.*spelled the same way")
+        fails_with(second, f"{addresses[0]}.*spelled the same way")
+    start(addresses[1], peers=addresses)["key"] = "value"
+
+
+def test_a_directory_is_not_corrected_to_a_new_address(tmp_path: Path) -> None:
+    """It may be a copy, whose node id another founder has as well."""
+    a, b, c = free_addresses(3)
+    ReplicatedDict(tmp_path, address=a, peers=[b]).close()
+    with pytest.raises(ValueError, match=f"belongs to the node {a}"):
+        ReplicatedDict(tmp_path, address=c, peers=[a, b])
+
+
+def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
+    """Opened with an address, its error names the command, and what the other nodes need."""
+    own, peer = free_addresses(2)
+    ReplicatedDict(tmp_path).close()
+    with pytest.raises(ValueError, match=f"replidict recover .* --address {own}.*without peers=.*join={own}"):
+        ReplicatedDict(tmp_path, address=own, peers=[peer])
+
+
+def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing ends the question that is under way."""
+    monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)
+    monkeypatch.setattr("replidict.client.SILENCE", 3600.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        with start(free_addresses(1)[0], peers=[address]) as d:
+            questions = node_of(d).founder_check._calls
+            wait_until(lambda: address in questions, "it asks")
+        assert questions[address].done()
