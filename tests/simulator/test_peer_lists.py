@@ -1,0 +1,43 @@
+"""Mistakes in `peers=`, in simulated time."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from replidict.testing.simulator.loop import Violation
+from tests.simulator.mutants.peer_lists import LIST_MUTANTS
+from tests.simulator.peer_lists import new_site, run_seed
+
+pytestmark = pytest.mark.simulated
+
+
+def test_mistakes_are_forgiven() -> None:
+    """Whatever lists the machines are started with, no cluster is founded beside a member that has answered, and the
+    correct list leads to a leader."""
+    for seed in range(12):
+        with new_site(seed) as site:
+            run_seed(site)
+
+
+@pytest.mark.parametrize("name", LIST_MUTANTS)
+def test_each_condition_is_needed(name: str) -> None:
+    """The condition's story ends well with it, and with a second cluster or a stalled one without it."""
+    story, remove = LIST_MUTANTS[name]
+    with new_site() as site:
+        story(site)
+    with ExitStack() as stack:
+        for owner, attribute, replacement in remove():
+            stack.enter_context(mock.patch.object(owner, attribute, replacement))
+        with new_site() as site, pytest.raises(Violation, match=r"second cluster|progress|promises"):
+            story(site)
+
+
+def test_founders_that_all_run_are_not_delayed() -> None:
+    """If all founders are running, they have a leader long before the wait for their answers would end."""
+    with new_site() as site:
+        site.open("abc", "abc")
+        site.elect("abc")
+        assert site.loop.now < 1.5
