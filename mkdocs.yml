@@ -66,6 +66,7 @@ nav:
       - PostgreSQL and Patroni: guides/patroni.md
   - Operations:
       - operations/members.md
+      - operations/growing.md
       - operations/security.md
       - operations/backup.md
       - operations/runbook.md

@@ -20,7 +20,12 @@ from tests.support.serving import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGES = ["docs/reference/command.md", "docs/reference/http.md", "docs/operations/runbook.md"]
+PAGES = [
+    "docs/reference/command.md",
+    "docs/reference/http.md",
+    "docs/operations/growing.md",
+    "docs/operations/runbook.md",
+]
 
 
 @pytest.mark.parametrize("name", PAGES)
