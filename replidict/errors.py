@@ -26,6 +26,7 @@ from typing_extensions import override
 #     +-- ReadTimeout    (TimeoutError)     no majority confirmed in time that a read was current
 #     +-- ClosedError    (ValueError)       the dict is closed, or belongs to the parent process
 #     +-- StorageError                      the disk failed, the directory is in use, or its data is damaged
+#     |   +-- InUseError                    the directory is already open
 #     +-- HistoryLost    (LookupError)      a watch needs changes that this node no longer has
 #     +-- EncodingError  (TypeError)        a key or value can't be stored exactly
 #     |   +-- DecodingError                 a stored value can't be decoded on this machine
@@ -150,6 +151,14 @@ class StorageError(ReplidictError):
     """
 
 
+class InUseError(StorageError):
+    """The directory is already open, in this process or in another one.
+
+    That happens if a notebook cell is run again, and with a reloader or several workers. Open the directory with
+    `share=True` everywhere, or close the other dict first.
+    """
+
+
 class HistoryLost(ReplidictError, LookupError):
     """A watch needs changes that this node no longer has.
 
@@ -212,6 +221,17 @@ class AccessDenied(SecurityError, NotCommitted):
 
     The message names the token and the key. Trying again does not help: use a token that covers the key (see
     `ReplicatedDict.create_token`).
+    """
+
+
+class LostChangeWarning(UserWarning):
+    """The program has changed a value that it had read, without storing it. Reads return copies, so the change is lost.
+
+    Assign the changed value to its key, or change it in a transaction with `writeback=True`.
+
+    This is an aid, and may miss cases. It looks at statements such as `d[key][name] = value` and
+    `d[key].append(item)`, and at the values that a transaction has read. So that it costs a running service nothing, it
+    checks only a dict's first 10,000 reads, of which at most 1,000 return a mutable value.
     """
 
 

@@ -54,6 +54,7 @@ from replidict.operations.answers import asking
 from replidict.operations.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.awaited_reads import reading
 from replidict.operations.keyspace import warn_of_pattern
+from replidict.operations.lost_changes import check_read
 from replidict.operations.operations import ANY_REVISION
 from replidict.operations.remote_read_set import Answers
 from replidict.operations.revert import Reverted
@@ -245,7 +246,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         if (query := self._core.keyspace.query_for(key)) is not None:
             row = await self._driver.run(self._core.fetching, query, linearizable, max_staleness, timeout)
-            return default if row is None else self._core.codec.decode(key, row.value)
+            return default if row is None else self.sync._decode_slowly(key, row.value)
         await self._catch_up(linearizable, max_staleness, timeout)
         return self.sync.get(key, default)
 
@@ -321,12 +322,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             return False
         return True
 
-    async def snapshot(self) -> dict[K, V]:
-        """Return a consistent snapshot of this node's copy as a plain dict. Another thread decodes the values."""
+    async def snapshot(self, *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[K, V]:
+        """Return a consistent snapshot as a plain dict. See `ReplicatedDict.snapshot`. Another thread decodes it."""
         core = self._core
-        await self._catch_up(False, None, None)
+        await self._catch_up(linearizable, None, timeout)
         if core.copy.lacks_data:
-            await self._driver.run(Waiter.until_it_has_data, core.timeout)
+            await self._driver.run(Waiter.until_it_has_data, core.seconds(timeout))
         if core.keyspace.lists(core.keyspace.prefix):
             return await in_thread(self.sync.snapshot)
         answer = await self._driver.run(asking, core.keyspace.query_for_all(), core.timeout)  # this can be cancelled
@@ -498,7 +499,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         Cancelling the call does not cancel the write.
         """
-        return await self._driver.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
+        value = await self._driver.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
+        check_read(self._core.keyspace.warned, key, value)
+        return value
 
     async def clear(self, *, timeout: Seconds | None = None) -> None:
         """Remove all keys. Cancelling the call does not cancel the write."""
@@ -584,7 +587,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     @asynccontextmanager
     async def transaction(
-        self, *, linearizable: bool = False, fence: Held | None = None, timeout: Seconds | None = None
+        self,
+        *,
+        linearizable: bool = False,
+        writeback: bool | None = None,
+        fence: Held | None = None,
+        timeout: Seconds | None = None,
     ) -> AsyncIterator[Transaction[K, V]]:
         """Read and write several keys atomically. See `ReplicatedDict.transaction` for arguments and errors.
 
@@ -603,8 +611,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         seconds = self._core.seconds(timeout)
         await self._catch_up(linearizable, None, timeout)
         token = fence_of(fence, self._core)
-        with Body(self._core) as body:
+        with Body(self._core, writeback) as body:
             yield body.transaction
+            body.state.finish_body()
         await self._driver.run(body.commit_once, seconds, token)
 
     @overload
@@ -613,6 +622,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         function: Callable[[Transaction[K, V], *Arguments], Awaitable[Returned]],
         *args: *Arguments,
         attempts: int | None = ...,
+        writeback: bool | None = ...,
         fence: Held | None = ...,
         timeout: Seconds | None = ...,
     ) -> Returned: ...
@@ -622,6 +632,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         function: Callable[[Transaction[K, V], *Arguments], Returned],
         *args: *Arguments,
         attempts: int | None = ...,
+        writeback: bool | None = ...,
         fence: Held | None = ...,
         timeout: Seconds | None = ...,
     ) -> Returned: ...
@@ -630,6 +641,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         function: Callable[[Transaction[K, V], *Arguments], Any],
         *args: *Arguments,
         attempts: int | None = None,
+        writeback: bool | None = None,
         fence: Held | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
@@ -659,10 +671,11 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             answers = Answers() if core.copy.prefixes is not None else None
             current = is_current(core.copy)  # whether the copy includes every write from before this call
             while True:
-                with Body(core, answers) as body:
+                with Body(core, writeback, answers) as body:
                     try:
                         returned = function(body.transaction, *args)
                         result = await returned if inspect.isawaitable(returned) else returned
+                        body.state.finish_body()
                     except Exception:
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
@@ -926,7 +939,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(tokens.revoke, name, self._core.seconds(timeout))
 
     async def set_quota(
-        self, prefix: str, max_bytes: float | str | None, *, evict: bool = False, timeout: Seconds | None = None
+        self, prefix: str, max_bytes: float | str | None, *, evict: bool | None = None, timeout: Seconds | None = None
     ) -> None:
         """Limit the size of the keys that begin with a prefix. See `ReplicatedDict.set_quota`."""
         core = self._core
@@ -1034,9 +1047,9 @@ def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Ret
 def open(*args: Any, **arguments: Any) -> Opening:
     """Open a dict for use with asyncio: `async with replidict.aio.open(path, ...) as a`.
 
-    Neither opening nor closing blocks the event loop. With `share=True`, opening also waits until this process has
-    loaded its copy, for at most `timeout`. If opening is cancelled, the dict is closed before `CancelledError` is
-    raised.
+    Neither opening nor closing blocks the event loop. Opening also waits as the first plain read would, but never
+    fails for that (see `ReplicatedDict.wait_ready`). If opening is cancelled, the dict is closed before
+    `CancelledError` is raised.
 
     Args:
         args: The directory, as for `ReplicatedDict`.

@@ -580,7 +580,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         timeout: Seconds | None,
     ) -> None:
         state = state_of(t, self._core.copy, "put(value, t)", timeout)
-        state.entries.append(self._putting(value, priority, delay, unique))
+        state.enqueue(self._putting(value, priority, delay, unique), value)
 
     def _change(
         self, waiter: Waiter, kind: type[cmd.RetryJob | cmd.CancelJob], number: int, timeout: Seconds | None

@@ -69,11 +69,12 @@ from replidict.operations.arguments import (
     warn_of_options,
     zone_of,
 )
-from replidict.operations.keyspace import warn_of_pattern
+from replidict.operations.keyspace import warn_of_missing_separator, warn_of_pattern
+from replidict.operations.lost_changes import check_read
 from replidict.operations.operations import ANY_REVISION, PLAIN
 from replidict.operations.revert import Reverted
 from replidict.operations.usage import prepare_usage
-from replidict.operations.value_codec import Typing
+from replidict.operations.value_codec import Typing, needs_key
 from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -111,7 +112,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     leaves a key out, reading it takes a round trip to the node, and raises `ReadTimeout` if no node answers.
 
     The constructor returns once the files are open and the node listens at its address. With `join`, it also waits
-    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one. With
+    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one, and
+    the first reads wait for a few seconds (see `wait_ready`). With
     `discover`, a new node founds or joins a cluster in the background. Until then, it behaves like a node without a
     leader, and `Status.waiting_for` says what it is waiting for.
 
@@ -164,7 +166,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     Raises:
         ValueError: An argument is invalid, or the node already belongs to a different cluster than the one that `join`
             or `peers` names.
-        StorageError: The directory can't be used: it is in use, was written by a newer release, or has damage that the
+        InUseError: The directory is already open, and not with `share=True` on both sides.
+        StorageError: The directory can't be used: it was written by a newer release, or has damage that the
             node can't repair (see `Options.repair`). Or a single node would start with an empty dict, although its
             `archive` has data or can't be read.
         RemovedError: This node was removed, or its cluster was recovered without it.
@@ -367,7 +370,18 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         # Plain reads are so fast that each attribute lookup counts.
         self._map = core.keyspace.map
         self._decode = core.codec.decode
-        self._decode_quickly = core.codec.decode_quickly
+        is_checked = core.keyspace.warned.reads_to_check > 0
+        self._decode_quickly = needs_key if is_checked else core.codec.decode_quickly
+
+    def _decode_slowly(self, key: K, data: bytes) -> Any:
+        """Decode a value with errors that name the key. The first reads come here to be checked for lost changes."""
+        core = self._core
+        value = self._decode(key, data)
+        if core.keyspace.warned.reads_to_check > 0:
+            check_read(core.keyspace.warned, key, value)
+        elif self._decode_quickly is not core.codec.decode_quickly:
+            self._decode_quickly = core.codec.decode_quickly
+        return value
 
     if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
 
@@ -431,8 +445,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         - `register` keeps them, but not atomically.
 
         Args:
-            prefix: The prefix of the keys. It should end with a separator such as "/", because "user" would
-                also match "users/alice".
+            prefix: The prefix of the keys. It should end with a separator such as "/", because "cart/1"
+                also matches "cart/12/tea". A prefix that ends with an id gets a warning.
             type: The type of the values: a dataclass, pydantic model, attrs class, `msgspec.Struct`, `NamedTuple`,
                 `TypedDict` or enum, or a container or union of them. Values are stored as plain data, and are validated
                 when they are written and read. By default, the type of this dict is inherited; `Any` means no type.
@@ -469,7 +483,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> points["home"], d["points/home"]
             (Point(x=1, y=2), {'x': 1, 'y': 2})
         """
-        return SubDict(self._core.sub(prefix, Typing(type, exact, keep_unknown)))
+        core = self._core.sub(prefix, Typing(type, exact, keep_unknown))
+        warn_of_missing_separator(core.keyspace)
+        return SubDict(core)
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -485,8 +501,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             raise KeyError(key)
         try:
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
-        except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
-            return self._decode(key, item.value)  # type: ignore[no-any-return]
+        except Exception:  # noqa: BLE001 -- the next line tries again
+            pass
+        return self._decode_slowly(key, item.value)  # type: ignore[no-any-return]
 
     @overload
     def get(
@@ -517,8 +534,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         A key that `copy=` leaves out is read through the node, with one round trip.
 
         A plain read needs no network. It never returns an uncommitted write, and it never sees an older state than
-        a previous read on this node did. To guarantee this, the first reads after a crash may have to wait
-        until the node hears from a leader.
+        a previous read on this node did. The first reads after opening wait until a leader has confirmed the copy (see
+        `wait_ready`).
 
         Even with `timeout=0`, a read through the node waits up to a second, unless the connection is lost.
 
@@ -548,15 +565,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if linearizable or max_staleness is not None or timeout is not None:
             if self._is_partial and (query := self._core.keyspace.query_for(key)) is not None:
                 row = self._core.run(self._core.fetching, query, linearizable, max_staleness, timeout)
-                return default if row is None else self._decode(key, row.value)
+                return default if row is None else self._decode_slowly(key, row.value)
             self._catch_up(linearizable, max_staleness, timeout)
         item = self._map.readable.get(key) if type(key) is str else self._map.find(key)
         if item is None and not (self._is_partial and (item := self._core.keyspace.fetch(key))):
             return default
         try:
             return self._decode_quickly(item.value)
-        except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
-            return self._decode(key, item.value)
+        except Exception:  # noqa: BLE001 -- the next line tries again
+            pass
+        return self._decode_slowly(key, item.value)
 
     def get_many(self, keys: Iterable[K], *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[K, V]:
         """Read several keys as they were at one revision. If `copy=` leaves any out, that takes one round trip.
@@ -621,7 +639,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
             self._core.run(wait)
 
-    def snapshot(self) -> dict[K, V]:
+    def snapshot(self, *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[K, V]:
         """Return a consistent snapshot of this node's copy, as a plain dict in insertion order.
 
         In contrast, `dict(d)` and `{**d}` read the values one by one, so the result may be inconsistent if there are
@@ -629,10 +647,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         On a node that was created with `discover` or `join`, this waits until the cluster's data has arrived.
 
+        Args:
+            linearizable: Whether the snapshot must include every write that completed on any node before this call.
+            timeout: Seconds to wait until the copy is up to date, or None for the dict's timeout.
+
         Raises:
             DecodingError: This machine can't decode a value. The error's `key` says which one; the other values can
                 still be read with `get`.
-            ReadTimeout: This node is new, and has not received the data within the dict's timeout.
+            ReadTimeout: No majority answered in time, or this node is new and has not received the data.
             ClosedError, StorageError: The node has stopped.
 
         Example:
@@ -641,9 +663,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             True
         """
         core = self._core
+        if linearizable or timeout is not None:
+            self._catch_up(linearizable, None, timeout)
         core.await_loaded()
         if core.copy.lacks_data:
-            core.run(Waiter.until_it_has_data, core.timeout)
+            core.run(Waiter.until_it_has_data, core.seconds(timeout))
         return self._decoded(core.keyspace.items())
 
     def _decoded(self, items: Mapping[Any, Item]) -> dict[K, V]:
@@ -1194,7 +1218,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Returns:
             A copy of the stored value. Changing it does not change the dict: `d.setdefault("k", []).append(1)` stores
-            an empty list.
+            an empty list, and gets a `LostChangeWarning`.
 
         Raises:
             DecodingError: This machine can't decode the value.
@@ -1204,7 +1228,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.setdefault("limit", 10), d.setdefault("limit", 20)
             (10, 10)
         """
-        return self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
+        value = self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
+        check_read(self._core.keyspace.warned, key, value)
+        return value
 
     @override
     def clear(self, *, timeout: Seconds | None = None) -> None:
@@ -1374,7 +1400,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     @contextmanager
     def transaction(
-        self, *, linearizable: bool = False, fence: Held | None = None, timeout: Seconds | None = None
+        self,
+        *,
+        linearizable: bool = False,
+        writeback: bool | None = None,
+        fence: Held | None = None,
+        timeout: Seconds | None = None,
     ) -> Iterator[Transaction[K, V]]:
         """Read and write several keys atomically. The writes are applied at the end of the block, as one command.
 
@@ -1384,6 +1415,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Args:
             linearizable: Whether the snapshot must include every write that completed on any node before this call.
+            writeback: What becomes of a value that the body changes in place, as in `t[key]["n"] += 1`. With True, a
+                key always gives the same object, which is stored if it has changed, or if its codec or type can't
+                tell. It keeps its ttl and lease. A view with another `type` gets a new object. With False, reads return
+                copies. By default they do too, but a lost change gets a `LostChangeWarning` before the commit.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for the writes at the end of the block, or None for the dict's timeout. With
                 `linearizable`, the call may also wait this long before the block begins.
@@ -1416,8 +1451,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core.await_loaded()
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
-        with Body(core, seconds=seconds) as body:
+        with Body(core, writeback, seconds=seconds) as body:
             yield body.transaction
+            body.state.finish_body()
         core.run(body.commit_once, seconds, token)
 
     def transact(
@@ -1425,6 +1461,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         function: Callable[[Transaction[K, V], *Arguments], Returned],
         *args: *Arguments,
         attempts: int | None = None,
+        writeback: bool | None = None,
         fence: Held | None = None,
         timeout: Seconds | None = None,
     ) -> Returned:
@@ -1446,6 +1483,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             function: Called with a `Transaction` and `args`.
             args: Further arguments of `function`.
             attempts: The maximum number of attempts, or None for as many as the timeout allows.
+            writeback: Whether values that the function changes in place are stored, as for `transaction`.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds for all attempts together, or None for the dict's timeout.
 
@@ -1481,10 +1519,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             current = is_current(core.copy)  # whether the copy includes all writes completed before this call
             while True:
-                with Body(core, seconds=core.seconds(timeout)) as body:
+                with Body(core, writeback, seconds=core.seconds(timeout)) as body:
                     try:
                         result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")
+                        body.state.finish_body()
                     except Exception:
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
@@ -2003,8 +2042,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def wait_ready(self, timeout: Seconds | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date.
 
-        Until then, plain reads return the data that the node had when it was last closed; on a new node, the dict is
-        empty. Call this once after opening the dict if the program needs current data.
+        The first plain reads wait for this too, but they give up: if there is no leader three seconds or six election
+        timeouts after opening, whichever is longer, or when their own timeout ends. They then log a warning, and use
+        the data that the node has, which may be old or empty. So check the result of this call if the program needs
+        current data.
+
+        A plain read raises `ReadTimeout` instead if the node has a leader but has never had the cluster's data, or if
+        it was killed and may have shown newer data before.
 
         Args:
             timeout: Seconds to wait, or None for the dict's timeout.
@@ -2218,7 +2262,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     # -- quotas -------------------------------------------------------------------------------------------------------
 
     def set_quota(
-        self, prefix: str, max_bytes: float | str | None, *, evict: bool = False, timeout: Seconds | None = None
+        self, prefix: str, max_bytes: float | str | None, *, evict: bool | None = None, timeout: Seconds | None = None
     ) -> None:
         """Limit the size of the str keys that begin with a prefix, so that they can't fill the whole dict.
 
@@ -2241,6 +2285,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             max_bytes: The limit, as a number or as text such as "50MiB", counted as in `Status.dict_bytes`. None
                 removes the quota. Its keys then count towards the quota of a shorter prefix, which may evict them.
             evict: Whether old keys make room for a write that doesn't fit. Otherwise that write raises `DictFull`.
+                The default is the same as False, but warns if the prefix has an evicting quota.
             timeout: Seconds to wait for the write. None means the dict's timeout.
 
         Raises:

@@ -374,7 +374,7 @@ class BaseStream(Unpicklable, Generic[V]):
 
     def _append_with(self, t: Transaction[Any, Any], value: V, timeout: Seconds | None) -> None:
         state = state_of(t, self._core.copy, "append(value, t)", timeout)
-        state.entries.append(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep))
+        state.enqueue(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep), value)
 
     def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
         return destroy(waiter, self._prefix, False, self._core.seconds(timeout))

@@ -46,7 +46,13 @@ class Body:
     slips: tuple[Hashable, ...] = ()
     """The keys and prefixes that the body has written to the dict itself, after it had read them (rule 3)."""
 
-    def __init__(self, core: DictCore[Any, Any], answers: Answers | None = None, seconds: float | None = None) -> None:
+    def __init__(
+        self,
+        core: DictCore[Any, Any],
+        writeback: bool | None,
+        answers: Answers | None = None,
+        seconds: float | None = None,
+    ) -> None:
         """A read that needs the node waits for up to `seconds`. With `answers`, it ends the body instead."""
         keyspace = core.keyspace
         if answers is not None:
@@ -54,7 +60,7 @@ class Body:
         elif seconds is not None and core.copy.prefixes is not None:
             keyspace = keyspace.asking_with(lambda query, _=None: core.keyspace.ask(query, seconds))
         self._answers = answers
-        self.state = TransactionState(core.copy, keyspace, core.codec)
+        self.state = TransactionState(core.copy, keyspace, core.codec, writeback)
         self.transaction: Transaction[Any, Any] = Transaction(self.state, keyspace, core.codec)
         self._reads = self.state.reads
         self.error: BaseException | None = None

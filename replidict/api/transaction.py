@@ -36,12 +36,13 @@ from replidict.machine.codec import decode_key
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
-from replidict.operations.keyspace import Keyspace, warn_of_key
+from replidict.operations.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
 from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
 from replidict.operations.queues import adopting
 from replidict.operations.read_set import ReadSet
 from replidict.operations.remote_read_set import RemoteReadSet
 from replidict.operations.value_codec import Typing, ValueCodec
+from replidict.operations.writeback import ValueSource, tracker_for
 from replidict.options import Seconds
 from replidict.schedules.listing import page_without_records, without_records
 
@@ -253,7 +254,7 @@ class TransactionState:
     """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
     share it, so it works with full keys and without a type."""
 
-    def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec) -> None:
+    def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec, writeback: bool | None = False) -> None:
         """Raises the error that stopped the node, if it has stopped."""
         self.copy = copy
         self.keyspace = keyspace.whole
@@ -261,6 +262,8 @@ class TransactionState:
         is_full = copy.prefixes is None
         self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
         self.writes = OwnWrites()
+        self.values = tracker_for(writeback, keyspace.warned)
+        """Keeps track of the mutable values that the body has read, or is None."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
         self.entries: list[cmd.Append | cmd.PutJob] = []
@@ -284,9 +287,21 @@ class TransactionState:
         if self.over:
             raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
 
+    def enqueue(self, entry: cmd.Append | cmd.PutJob, value: object) -> None:
+        """Have the commit add a job or a stream entry, which was encoded from this value."""
+        self.entries.append(entry)
+        if self.values is not None:
+            self.values.enqueued(value)
+
+    def finish_body(self) -> None:
+        """Store the values that the body has changed in place, or warn of them. Call this when it has returned."""
+        if self.values is not None:
+            self.values.finish(self.writes)
+
     def end(self) -> None:
         """Record that the transaction has committed or failed."""
         self.over = True
+        self.values = None  # breaks a reference cycle
         while self.afterwards:
             self.afterwards.pop()()
 
@@ -424,6 +439,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             codec = core.codec
         else:
             keyspace = self._keyspace.sub(prefix)  # type: ignore[arg-type]  # `sub` checks it
+            warn_of_missing_separator(keyspace)
             codec = self._codec
         return Transaction(self._state, keyspace, codec.for_view(keyspace, Typing(type, exact, keep_unknown)))
 
@@ -467,7 +483,22 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         data = self._value_of(key)
         if data is None:
             raise KeyError(key)
-        return self._codec.decode(key, data)  # type: ignore[no-any-return]
+        return self._decode(key, data)  # type: ignore[no-any-return]
+
+    def _decode(self, key: Any, data: bytes) -> Any:
+        values = self._state.values
+        if values is None:
+            return self._codec.decode(key, data)
+        return values.read(self._source(key, data))
+
+    def _source(self, key: Any, data: bytes) -> ValueSource:
+        return ValueSource(self._keyspace.full_key(key), key, data, self._codec, self._store_change)
+
+    def _store_change(self, key: K, value: V) -> bytes:
+        self.set(key, value, keep_ttl=True)
+        data = self._own[self._keyspace.full_key(key)].value
+        assert data is not None
+        return data
 
     def versioned(self, key: K) -> Versioned[V] | None:
         """Read a value with its revision and ttl: see `ReplicatedDict.versioned`.
@@ -504,7 +535,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         item = self._reads.find(full_key)
         assert item is not None  # all reads see the same state
         deadline = self._reads.deadline(full_key, item)
-        return versioned_of(self._codec.decode(key, item.value), item, deadline, self._state.copy)
+        return versioned_of(self._decode(key, item.value), item, deadline, self._state.copy)
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -533,12 +564,12 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     @override
     def items(self) -> ItemsView[K, V]:
         """Return a view of the pairs."""
-        return Items(self, self._snapshot, self._codec.decode)
+        return Items(self, self._snapshot, self._decode)
 
     @override
     def values(self) -> Values[V]:
         """Return a view of the values."""
-        return Values(self, self._snapshot, self._codec.decode)
+        return Values(self, self._snapshot, self._decode)
 
     def scan(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
@@ -567,7 +598,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._state.check_open()
         check_page(prefix, after, limit)
         page = page_without_records(self._codec, partial(self._page, prefix, after, reverse), limit)
-        return [(key, self._codec.decode(key, item.value)) for key, item in page]
+        return [(key, self._decode(key, item.value)) for key, item in page]
 
     def _page(self, prefix: str, after: str | None, reverse: bool, limit: int | None) -> list[tuple[str, Any]]:
         keyspace = self._keyspace
@@ -621,6 +652,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             own = self._own.get(full_key)
             self._codec.over(self._keyspace.peek(key) if own is None else own.value, data, key, value)
         self._write(full_key, modifiers.storing(encoded, data), data)
+        if self._state.values is not None:
+            self._state.values.stored(self._source(key, data), value)
 
     def _write(self, full_key: Hashable, operation: Store, data: bytes) -> None:
         if self._state.over:
@@ -639,6 +672,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         encoded = self._reads.found(full_key)
         assert encoded is not None  # the key exists, so it can be encoded
         self._own[full_key] = Own(None, cmd.Delete(encoded))
+        if self._state.values is not None:
+            self._state.values.deleted(full_key)
 
     @overload
     def pop(self, key: K, /) -> V: ...
@@ -659,7 +694,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         data = self._value_of(key)
         if data is not None:
-            value = self._codec.decode(key, data)
+            value = self._decode(key, data)
             del self[key]
             return value
         if default is ABSENT:

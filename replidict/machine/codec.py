@@ -248,10 +248,21 @@ def encode_key(key: Any, /) -> bytes:
         text = str(error).replace(_INSTEAD, _INSTEAD_AS_KEY).replace(_WITH_TYPE, "")
         for of_value, of_key in (("this value", "this"), ("this:", "this key:"), ("the part", "this key: the part")):
             text = text.replace(f"keep {of_value}", f"keep {of_key}", 1)
+        if _is_of_cachetools(key):
+            text = f"can't keep the key {brief(key)}, because it is or contains a class of cachetools: {CACHETOOLS_KEY}"
         raise EncodingError(text) from error.__cause__
     if type(key) is not str:  # a str needs no check
         _check_key(key)
     return data
+
+
+CACHETOOLS_KEY: Final = "give cached() a function that returns a str, as in key=lambda *a, **k: repr((a, k))"
+
+
+def _is_of_cachetools(key: object) -> bool:
+    """Whether this is a default key of `cachetools.cached`. With keyword arguments, that has a class as a marker."""
+    parts = [type(key), *key] if isinstance(key, tuple) else []
+    return any(isinstance(part, type) and part.__module__.startswith("cachetools.") for part in parts)
 
 
 def decode_key(data: bytes, /) -> Hashable:
@@ -459,7 +470,32 @@ _TOO_DEEP: Final = f"it is nested more than {MAX_DEPTH} containers deep, or cont
 _WITH_TYPE: Final = ", or give type=... to sub(), queue(), stream() or t.sub()"
 
 
+_CONVERSIONS: Final = {
+    "numpy.generic": ".item()",
+    "numpy.ndarray": ".tolist()",
+    "pandas.DataFrame": '.to_dict("list")',
+    "pandas.Series": ".to_dict() or .tolist()",
+    "pandas.Index": ".tolist()",
+    "pandas.Timestamp": ".to_pydatetime()",
+    "pandas.Timedelta": ".to_pytimedelta()",
+}
+"""How to convert the values of other libraries, by the package and the name of their class."""
+
+
+def conversion_of(kind: type) -> str | None:
+    """Say how to store a value of NumPy or pandas, for which `type=` doesn't work. Returns None for other classes."""
+    names = [f"{each.__module__.partition('.')[0]}.{each.__name__}" for each in kind.__mro__]
+    for name in names:
+        if name in _CONVERSIONS:
+            return f"store its {_CONVERSIONS[name]} instead"
+    if names[0] in ("pandas.NAType", "pandas.NaTType"):
+        return "store None instead"
+    return "convert it to built-in types" if names[0].startswith(("numpy.", "pandas.")) else None
+
+
 def _why_not(kind: type) -> str:
+    if (conversion := conversion_of(kind)) is not None:
+        return f"{_name(kind)} is not among the types kept; {conversion}"
     if issubclass(kind, Enum):
         return f"{_name(kind)} is an Enum; store its `.value`{_WITH_TYPE}"
     for base in (bool, int, float, str, bytes, *_LEAVES, *_CONTAINERS):

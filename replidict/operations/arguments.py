@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from math import inf
 from pathlib import Path
-from types import CoroutineType, GeneratorType
+from types import CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
@@ -141,7 +141,13 @@ def network_of(
 
 
 def warn_of_address(path: object, address: str | None) -> None:
-    """Warn a caller who seems to have passed the node's address, or a URL, as the directory."""
+    """Warn a caller who seems to have passed the node's address, a URL or SQLite's `:memory:` as the directory."""
+    if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
+        text = (
+            f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
+            "always on disk. For a temporary one, give a tempfile.TemporaryDirectory(), or use replidict.testing"
+        )
+        warnings.warn(text, UserWarning, stacklevel=3)
     if isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         text = "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
         warnings.warn(text, UserWarning, stacklevel=3)
@@ -386,21 +392,53 @@ def in_commands(
     yield encoded[start:], size
 
 
-def warn_caller(text: str) -> None:
-    """Issue a `UserWarning` that points at the program's line, however deep the call is."""
+def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning that points at the program's line, however deep the call is."""
     frame = sys._getframe()
     level = 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_PROGRAM:
+    while frame.f_back and is_library(frame):
         frame = frame.f_back
         level = level + 1
-    warnings.warn(text, UserWarning, stacklevel=level)
+    warnings.warn(text, category, stacklevel=level)
 
 
-_NOT_THE_PROGRAM = ("replidict", "contextlib", "collections")
+def program_frame() -> FrameType:
+    """Return the innermost frame of the program."""
+    frame = sys._getframe()
+    while frame.f_back and is_library(frame):
+        frame = frame.f_back
+    return frame
+
+
+def is_called_by_program() -> bool:
+    """Whether the program has made the current call itself, and not through an adapter or the command."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERFACE):
+        frame = frame.f_back
+    return not is_library(frame)
+
+
+_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.operations.")
+
+
+def is_library(frame: FrameType) -> bool:
+    """Whether a frame belongs to this package, or to a part of the standard library through which it is called."""
+    return frame.f_globals.get("__name__", "").partition(".")[0] in ("replidict", "contextlib", "collections")
 
 
 class Warned(set[object]):
-    """The subjects that a dict and its views have warned of."""
+    """The subjects that a dict and its views have warned of, and what they remember in order to warn."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reads_to_check = 10_000
+        """How many more reads are checked for lost changes (see `lost_changes`)."""
+        self.copies_to_check = 1_000
+        """How many of those may return a mutable value."""
+        self.changing_statements: dict[object, str] = {}
+        """The statements that have lost a change, each with its first key."""
+        self.bare_prefixes: set[str] = set()
+        """The first few prefixes of sub-dicts that have no separator at all."""
 
     def once(self, subject: object, text: str) -> None:
         """Warn, unless that has been done for this subject. If warnings are errors, every call raises."""

@@ -29,7 +29,7 @@ from replidict.copy.waiting import Steps, Waiter, run
 from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
-from replidict.machine.codec import decode_key
+from replidict.machine.codec import CACHETOOLS_KEY, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, find_key
 from replidict.machine.key_map import by_actual_keys
 from replidict.machine.key_range import KeyRange
@@ -37,7 +37,7 @@ from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts, summary
 from replidict.operations.answers import answer_to, asking, before_write, last_item
-from replidict.operations.arguments import Warned, encoded_key, found_key
+from replidict.operations.arguments import Warned, encoded_key, found_key, is_called_by_program, program_frame
 from replidict.options import Options
 
 
@@ -98,7 +98,9 @@ class Keyspace:
         if not self.prefix:
             return key
         if not isinstance(key, str):
-            raise EncodingError(f"{brief(key)} can't be a key under {brief(self.prefix)}, where all keys are str")
+            raise EncodingError(
+                f"{brief(key)} can't be a key under {brief(self.prefix)}, where all keys are str: {_to_str(key)}"
+            )
         return self.prefix + key
 
     def full_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterable[tuple[Any, Any]]:
@@ -373,14 +375,55 @@ def warn_of_key(warned: Warned, prefix: str, key: object) -> None:
     hash(key)
     warned.once(
         ("key", prefix, type(key)),
-        f"all keys under {brief(prefix)} are str, so the {type(key).__name__} {brief(key)} is never found: convert it, "
-        "for instance with str(key)",
+        f"all keys under {brief(prefix)} are str, so the {type(key).__name__} {brief(key)} is never found: "
+        f"{_to_str(key)}",
     )
+
+
+def _to_str(key: object) -> str:
+    """Say what to do about a key that is not a str. The program may not have made it itself."""
+    if isinstance(key, bytes):
+        return "decode it. shelve.Shelf always uses bytes, so give it the whole dict instead of a sub-dict"
+    advice = "convert it, for instance with str(key)"
+    return f"{advice}. With cachetools, {CACHETOOLS_KEY}" if isinstance(key, tuple) else advice
 
 
 def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
     """Return the pairs as a dict, in insertion order."""
     return dict(sorted(pairs, key=lambda pair: pair[1].position))
+
+
+BARE_PREFIXES_MAX = 100
+"""How many prefixes without any separator a dict remembers, to notice if one begins with another."""
+
+
+def warn_of_missing_separator(keyspace: Keyspace) -> None:
+    """Warn a program whose new sub-dict probably covers more keys than it means to.
+
+    | Prefix                      | Warning                                             |
+    |-----------------------------|-----------------------------------------------------|
+    | `cart/`, `cart:1:`, `tmp_`  | never: it ends with a separator                     |
+    | `cart/1`, `cart:ann`, `u1`  | always: it ends with an id                          |
+    | `user`                      | if the program also has `users`, or the other way   |
+    """
+    prefix = keyspace.prefix
+    if not prefix[-1].isalnum() or not is_called_by_program():
+        return
+    longer = f"{prefix}2"
+    if prefix.isalpha():
+        known = keyspace.warned.bare_prefixes
+        related = [each for each in known.copy() - {prefix} if each.startswith(prefix) or prefix.startswith(each)]
+        if len(known) < BARE_PREFIXES_MAX:
+            known.add(prefix)
+        if not related:
+            return
+        prefix, longer = sorted([prefix, min(related)])
+    frame = program_frame()
+    keyspace.warned.once(
+        ("separator", frame.f_code, frame.f_lineno),
+        f"the prefix {brief(prefix)} doesn't end with a separator, so its sub-dict also has the keys under "
+        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}",
+    )
 
 
 def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from replidict.copy.calls import Prepared
 from replidict.copy.queries import Quotas
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import ReplidictError, brief
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.operations.answers import asking
 from replidict.operations.arguments import text_of, warn_caller
@@ -40,20 +40,35 @@ def max_bytes_of(value: object) -> int | None:
 
 
 def set_quota(
-    waiter: Waiter, prefix: str, max_bytes: float | str | None, evict: bool, seconds: float, under: str
+    waiter: Waiter, prefix: str, max_bytes: float | str | None, evict: bool | None, seconds: float, under: str
 ) -> Steps[None]:
     """Set or remove the quota of `under + prefix`. Raises `ValueError` if an argument is invalid."""
     whole = text_of(under + text_of(prefix, "prefix", 0), "prefix", 0)
     size = max_bytes_of(max_bytes)
     if size is not None and size <= NO_KEY_FITS and type(max_bytes) is not int:  # released programs may pass any int
         raise ValueError(f"max_bytes={brief(max_bytes)}: must be large enough for a key. Add a unit, as in '50MiB'")
-    if type(evict) is not bool:
+    if evict is not None and type(evict) is not bool:
         raise ValueError(f"evict={brief(evict)}: must be True or False")
     if max_bytes is not None and prefix.endswith("*"):
         warn_caller(f"the prefix {brief(prefix)} of a quota is not a pattern: write {brief(prefix.rstrip('*'))}")
-    yield from waiter.write(Prepared(cmd.SetQuota(whole, size, evict), 32 + len(whole)), seconds)
+    if size is not None and evict is None:
+        yield from _warn_if_evicting(waiter, whole, seconds)
+    yield from waiter.write(Prepared(cmd.SetQuota(whole, size, bool(evict)), 32 + len(whole)), seconds)
     if size is not None and evict:
         yield from warn_of_size(waiter, whole, seconds)
+
+
+def _warn_if_evicting(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
+    """Warn a caller who changes an evicting quota without `evict=`. Released programs turn eviction off that way."""
+    try:
+        present = yield from listed(waiter, seconds, prefix)
+    except ReadTimeout as error:
+        raise NotCommitted(f"the quota was not set, because the present one could not be read: {error}") from None
+    if any(each.evict and not each.prefix for each in present):
+        warn_caller(
+            f"without evict=True, the quota of {brief(prefix)} stops evicting, and refuses writes once it is full: "
+            "pass evict=True to keep evicting, or evict=False if you mean that"
+        )
 
 
 def warn_of_size(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:

@@ -11,7 +11,15 @@ from typing import Any, Final, NamedTuple, NoReturn
 from typing_extensions import override
 
 from replidict.errors import DecodingError, EncodingError, brief
-from replidict.machine.codec import Codec, FaithfulCodec, decode_untrusted, quick_decoder, value_of, without_label
+from replidict.machine.codec import (
+    Codec,
+    FaithfulCodec,
+    decode_untrusted,
+    encode,
+    quick_decoder,
+    value_of,
+    without_label,
+)
 from replidict.machine.equality import equal
 from replidict.operations.arguments import encoded_pairs, encoded_value, reworded
 from replidict.operations.keyspace import Keyspace
@@ -126,6 +134,35 @@ class ValueCodec:
             return equal(present, expected)
         return bool(self.decode(key, present) == self.decode(key, expected))
 
+    def has_type_of(self, other: ValueCodec) -> bool:
+        """Whether both codecs return values of the same type."""
+        if self.converter is None or other.converter is None:
+            return self.converter is other.converter
+        return bool(self.converter.annotation == other.converter.annotation)
+
+    def has_changed(self, data: bytes, value: object) -> bool | None:
+        """Whether a value that was decoded from `data` has been changed since, or None if that can't be told."""
+        try:
+            return self._has_changed(data, value)
+        except Exception:  # noqa: BLE001 -- the program's codec, validators and `__eq__` may raise anything
+            return True if self.is_faithful else None
+
+    def _has_changed(self, data: bytes, value: object) -> bool | None:
+        codec = self.codec
+        encoded = codec.encode(value)
+        if encoded == data:
+            return False
+        original = codec.decode(data)
+        if encoded == codec.encode(original):  # another program may have encoded it in another way
+            return False
+        if self.is_faithful:
+            return True
+        if value == original:
+            return None
+        # A codec may have random output, and a class may be compared by identity. One of the two must be reliable.
+        twin = codec.decode(data)
+        return True if original == twin or codec.encode(original) == codec.encode(twin) else None
+
 
 def _flag_of(given: object, name: str, inherited: bool | None) -> bool | None:
     if given is not None and not isinstance(given, bool):
@@ -158,7 +195,7 @@ class TypedCodec(ValueCodec):
         # These refer to no method, because a reference cycle would keep the state machine in memory after `close`.
         self.decode = partial(_decode, codec, converter, keyspace, reads if keep_unknown else None)
         self._load: Callable[[bytes], Any] = lambda data: converter.load(codec.decode(data))
-        self.decode_quickly = _needs_key if keep_unknown else self._load
+        self.decode_quickly = needs_key if keep_unknown else self._load
         self._trips = RoundTrips(converter, partial(encoded_value, codec=codec, options=self._options), codec.decode)
 
     def _where(self, key: object) -> str:
@@ -289,9 +326,19 @@ class TypedCodec(ValueCodec):
         adopt_defaults(left, self.codec.decode(present), right, self.codec.decode(expected))
         return bool(left == right) or not differences(left, right)
 
+    @override
+    def _has_changed(self, data: bytes, value: object) -> bool | None:
+        original = self._load(data)
+        if changed := {each.path for each in differences(value, original)}:
+            unstable = {each.path for each in differences(original, self._load(data))}  # made by default factories
+            return True if changed - unstable else None
+        # `differences` overlooks the order of a dict, and that 1 has become True.
+        dump = self._converter.dump
+        return False if encode(dump(value)) == encode(dump(original)) else None
 
-def _needs_key(data: bytes) -> NoReturn:
-    """The `decode_quickly` of a view that notes from which key each value was read."""
+
+def needs_key(data: bytes) -> NoReturn:
+    """Stands in for `decode_quickly` where the key is needed, as in a view that notes where each value comes from."""
     raise LookupError("call decode instead")
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
-import sys
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
@@ -22,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.errors import DamagedStorageError, RemovedError, StorageError
+from replidict.errors import InUseError as InUseError  # earlier releases pickled it under this name
 from replidict.protocol.discovery_messages import Promises
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
@@ -30,7 +30,7 @@ from replidict.security import named_among
 from replidict.storage import high_water_mark, schema
 from replidict.storage.atomic_files import new_database, remove, sync_name, write_atomically
 from replidict.storage.damage import damage_advice
-from replidict.storage.directory_lock import DirectoryLock
+from replidict.storage.directory_lock import DirectoryLock, in_use
 from replidict.storage.lost_files import refuse_if_lost
 
 SQLITE = (3, 37)
@@ -201,10 +201,6 @@ class Directory:
             remove(born)
 
 
-class InUseError(StorageError):
-    """The directory is locked by another process, or by another dict of this process."""
-
-
 def check_sqlite() -> None:
     """Raise `StorageError` if this Python's SQLite is too old to read or create a node's file."""
     if sqlite3.sqlite_version_info < SQLITE:
@@ -213,12 +209,6 @@ def check_sqlite() -> None:
             f"{sqlite3.sqlite_version}. Nothing was changed. Use a Python that was built with a later one, such as "
             "that of python.org, uv or conda"
         )
-
-
-def in_use(path: Path) -> InUseError:
-    """Return the error for a directory that is already locked."""
-    instead = "" if sys.platform == "win32" else ", or open it with share=True wherever it is used"
-    return InUseError(f"{path} is in use by another process or another ReplicatedDict: close that one first{instead}")
 
 
 def member_of(path: Path) -> str | None:

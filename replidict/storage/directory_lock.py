@@ -15,13 +15,15 @@ Rules:
 from __future__ import annotations
 
 import os
+import sys
 import time
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import InUseError, StorageError
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
@@ -47,6 +49,24 @@ def is_locked(directory: Path) -> bool:
     return False
 
 
+def in_use(directory: Path) -> InUseError:
+    """Return the error for a directory that is already locked."""
+    share = "" if sys.platform == "win32" else ", or pass share=True wherever the directory is opened"
+    if any(each.holds(directory) for reference in _locks.keyrefs() if (each := reference()) is not None):
+        return InUseError(
+            f"{directory} is in use by another ReplicatedDict of this process, perhaps from an earlier run of a "
+            f"notebook cell: call its close() first{share}"
+        )
+    return InUseError(
+        f"{directory} is in use by another process, such as a second worker or the reloader of a web server: stop "
+        f"that process{share}"
+    )
+
+
+_locks: weakref.WeakKeyDictionary[DirectoryLock, None] = weakref.WeakKeyDictionary()
+"""The locks of this process. Unlike a `WeakSet`, this can be listed while other threads change it."""
+
+
 class _Locked:
     """An open file or directory that is locked."""
 
@@ -69,6 +89,7 @@ class DirectoryLock:
         self._file = directory / NAME
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
         self._taken_over = self._logged = False
+        _locks[self] = None
         if handed_over:
             return
         try:
@@ -86,6 +107,12 @@ class DirectoryLock:
     def descriptors(self) -> list[int]:
         """The file descriptors that hold the lock."""
         return [each.descriptor for each in self._held]
+
+    def holds(self, directory: Path) -> bool:
+        """Whether this object has the lock of that directory."""
+        with suppress(OSError, IndexError):  # raised if it is released, or was inherited through a fork
+            return os.path.samestat(os.fstat(self._held[-1].descriptor), (directory / NAME).stat())
+        return False
 
     def _hold_file(self) -> None:
         for pause in READER_PAUSES:

@@ -29,7 +29,7 @@ from replidict.storage import atomic_files, directory, schema
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import check_format, check_inside, check_log, check_outside, connect, is_unsynced
 from replidict.storage.directory import FILE_NAME, Directory, read_note
-from replidict.storage.directory_lock import is_locked
+from replidict.storage.directory_lock import in_use, is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.log import log_rows
 from replidict.storage.snapshot import check_rows, nothing
@@ -162,7 +162,7 @@ def locked(path: Path) -> Iterator[None]:
     try:
         lock(descriptor, shared=True)
     except OSError as error:
-        raise directory.in_use(path) from error
+        raise in_use(path) from error
     else:
         yield
     finally:

@@ -28,6 +28,10 @@ RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 EXPLAINED = {
     "replidict.errors.raise_anew": "an internal function, which no page has named",
     "default replidict.Options switch_interval=0.0002": "it only affects speed",
+    **{
+        f"default replidict.{kind}.set_quota evict=False": "leaving it out has the same effect, but may warn"
+        for kind in ("ReplicatedDict", "SubDict", "aio.AsyncDict")
+    },
     "async replidict.aio.Job.give_back": "it still returns a coroutine",
     "async replidict.aio.Queue.put": "without a transaction, it still returns a coroutine",
     "async replidict.aio.Stream.append": "without a transaction, it still returns a coroutine",

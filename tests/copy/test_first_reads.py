@@ -19,6 +19,7 @@ from tests.support.clusters import (
     cluster,
     credentials,
     free_addresses,
+    in_an_outage,
     open_member,
     opener_for,
     set_timeout,
@@ -130,6 +131,17 @@ def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
                 read(("a",), linearizable=True, timeout=0.01)
         assert copy_of(d).is_unconfirmed
     assert not fallbacks(caplog)
+
+
+@pytest.mark.parametrize("kind", ["own", "connected-none"])
+def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
+    """A plain one doesn't."""
+    with in_an_outage(tmp_path, kind, 60) as d:
+        assert d.snapshot() == {"a": 1, "b": [2]}
+        with pytest.raises(ReadTimeout):
+            d.snapshot(linearizable=True, timeout=0.01)
+        with pytest.raises(ReadTimeout):
+            asyncio.run(d.aio.snapshot(linearizable=True, timeout=0.01))
 
 
 @pytest.mark.usefixtures("patience")

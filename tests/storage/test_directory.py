@@ -131,7 +131,7 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
         with join() as e:
             wait_until(lambda: "needs a snapshot, which could not be made" in caplog.text, "it is logged")
             d["k"] = 1
-            assert d.status().is_leader and len(e) == 0
+            assert d.status().is_leader and e.status().keys == 0
             (in_the_way / "something").rmdir()
             in_the_way.rmdir()
             wait_until(lambda: len(e) == 2001, "it has the snapshot")

@@ -25,6 +25,7 @@ import msgspec
 from msgspec import inspect as schema
 from typing_extensions import get_type_hints, is_typeddict
 
+from replidict.machine.codec import conversion_of
 from replidict.operations.typed.named_tuples import is_ambiguous, with_lists, with_names
 from replidict.operations.typed.other_versions import dicts_in, drop_aliases
 from replidict.operations.typed.plain_data import (
@@ -57,6 +58,7 @@ class Converter:
     """Converts the values of one type. Thread-safe. The methods raise `Mismatch`."""
 
     def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
         self.name = annotation.__name__ if isinstance(annotation, type) else _short_name(annotation)
         try:
             parts = _parts_of(annotation)
@@ -74,6 +76,9 @@ class Converter:
                 return
             except (TypeError, NameError) as error:
                 reasons.append(str(error))
+        for kind in parts:
+            if isinstance(kind, type) and (conversion := conversion_of(kind)) is not None:
+                raise TypeError(f"type={self.name} is not supported, because of {kind.__name__}: {conversion}")
         raise TypeError(f"type={self.name} is not supported: {'; '.join(dict.fromkeys(reasons))}")
 
     def dump(self, value: Any) -> Any:

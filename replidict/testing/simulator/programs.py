@@ -139,7 +139,8 @@ class ProgramDict(AsyncDict[Any, Any]):
     members = add_peer = remove_peer = transfer_leadership = backup = close = _not_simulated
 
     @override
-    async def snapshot(self) -> dict[Any, Any]:
+    async def snapshot(self, *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[Any, Any]:
+        await self._catch_up(linearizable, None, timeout)
         return self.sync.snapshot()
 
 

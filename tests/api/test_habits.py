@@ -1,0 +1,127 @@
+"""What people write before they have read a guide works, or gets a message that says what to do."""
+
+from __future__ import annotations
+
+import asyncio
+import shelve
+import subprocess
+import sys
+import warnings
+from dataclasses import make_dataclass
+from pathlib import Path
+
+import pytest
+
+from replidict import EncodingError, InUseError, ReplicatedDict, ReplidictError
+from tests.support.clusters import QUICK
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "warned"),
+    [
+        (["cart/", "cart:1:", "tmp_", "cart/1/"], None),
+        (["cart/1"], "'cart/12'.*write 'cart/1/'"),
+        (["cart:ann"], "'cart:ann2'"),
+        (["user7"], "'user72'"),
+        (["users", "orders", "users"], None),
+        (["ann", "anna"], "'anna'.*write 'ann/'"),
+        (["anna", "ann"], "'anna'.*write 'ann/'"),
+    ],
+)
+@pytest.mark.parametrize("where", ["dict", "aio", "transaction"])
+def test_a_prefix_without_its_separator(d, prefixes, warned, where):
+    """The sub-dict works as it always has."""
+    with d.transaction() as t:
+        parent = {"dict": d, "aio": d.aio, "transaction": t}[where]
+        for prefix in prefixes[:-1]:
+            parent.sub(prefix)
+        if warned is None:
+            parent.sub(prefixes[-1])
+            return
+        with pytest.warns(UserWarning, match=warned) as caught:
+            parent.sub(prefixes[-1])
+    assert caught[0].filename == __file__
+
+
+def test_the_id_may_be_in_a_further_sub(d):
+    """A loop gets one warning."""
+    with pytest.warns(UserWarning, match="'cart/0'") as caught:
+        [d.sub("cart/").sub(str(user)) for user in range(3)]
+    assert len(caught) == 1
+
+
+def test_resizing_a_quota_without_evict(any_dict):
+    """It still turns eviction off, after a warning."""
+    d = any_dict
+    d.set_quota("cache/more/", "1MB", evict=True)
+    d.set_quota("cache/", "1MB")
+    d.set_quota("cache/", "1MB", evict=True)
+    with warnings.catch_warnings(action="error"), pytest.raises(UserWarning, match=r"'cache/' stops evicting"):
+        asyncio.run(d.aio.set_quota("cache/", "2MB"))
+    assert d.quotas()[0].evict
+    with pytest.warns(UserWarning, match="evict=True"):
+        d.sub("cache/").set_quota("", "2MB")
+    assert not d.quotas()[0].evict
+    d.set_quota("cache/more/", "2MB", evict=False)
+
+
+def test_a_directory_is_opened_again(tmp_path):
+    """The error says who has it."""
+    with ReplicatedDict(tmp_path, options=QUICK):
+        with pytest.raises(InUseError, match=r"this process.*notebook.*close\(\).*share=True"):
+            ReplicatedDict(tmp_path)
+        program = f"import replidict; replidict.ReplicatedDict({str(tmp_path)!r})"
+        failed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "reloader" in failed.stderr and "share=True" in failed.stderr
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="no folder can have this name")
+def test_memory_is_not_special(tmp_path, monkeypatch):
+    """A released program may have its data in that folder."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(UserWarning, match="always on disk"), ReplicatedDict(":memory:", options=QUICK):
+        assert Path(":memory:").is_dir()
+    ReplicatedDict("./:memory:", options=QUICK).close()
+
+
+def class_of(module, name, *bases):
+    """Return a stand-in for a class of a package that the tests don't install."""
+    return type(name, bases, {"__module__": module})
+
+
+@pytest.mark.parametrize(
+    ("kind", "advice"),
+    [
+        (class_of("numpy", "ndarray"), r"\.tolist\(\)"),
+        (class_of("numpy", "float64", class_of("numpy", "generic"), float), r"\.item\(\)"),
+        (class_of("pandas.core.frame", "DataFrame"), r"\.to_dict"),
+        (class_of("pandas", "Categorical"), "built-in types"),
+    ],
+)
+def test_values_of_numpy_and_pandas(d, kind, advice):
+    """The error doesn't advise `type=`, which fails for them."""
+    with pytest.raises(EncodingError, match=advice) as refused:
+        d["k"] = {"weights": [kind()]}
+    assert "type=" not in str(refused.value)
+    with pytest.raises(TypeError, match=advice):
+        d.sub("models/", type=make_dataclass("Model", [("weights", kind)]))
+
+
+def test_the_keys_of_cachetools(d):
+    """With keyword arguments, they contain a class. The errors show a `key=` that works."""
+    key = 1, class_of("cachetools.keys", "_HashedTuple", tuple), ("b", 2)
+    for cache in (d, d.sub("cache/")):
+        with pytest.raises(EncodingError, match="key=lambda"):
+            cache[key] = 3
+
+
+def test_a_shelf(d):
+    """It works on the whole dict, and says why it doesn't on a sub-dict."""
+    shelf = shelve.Shelf(d.sub("shelf/"))
+    with pytest.raises(EncodingError, match=r"shelve\.Shelf.*whole dict"):
+        shelf["a"] = 1
+    with pytest.raises(ReplidictError, match="can't be closed"):
+        shelf.close()
+    with shelve.Shelf(d) as shelf:
+        shelf["a"] = range(3)
+        assert dict(shelf) == {"a": range(3)}

@@ -1,0 +1,192 @@
+"""A statement that changes a value which it has only just read gets a warning. No other statement does."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import pickle
+import warnings
+from dataclasses import dataclass, field
+
+import pytest
+
+from replidict import LostChangeWarning, ReplicatedDict
+from tests.support.clusters import QUICK
+
+VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
+
+LOST = """
+d["dict"]["n"] = 2
+d["dict"]["n"] += 1
+del d["dict"]["n"]
+d["dict"][str(len(x))] = 2
+d["dict"]["dict"]["n"] = 2
+d["dict"]["list"].append(2)
+d["dict"]["list"] += [2]
+d["dict"].update(n=2)
+d["dict"].pop("n")
+d["dict"].setdefault("new", 1)
+d["dict"].setdefault("new", []).append(1)
+d["dict"].get("list").append(1)
+d["list"].append(1 if x else 2)
+d["list"].extend([each for each in x])
+d["list"].sort(key=abs)
+d["list"][:] = []
+d["list"][1:] += [1]
+del d["list"][:1]
+d["set"].add(2)
+d["bytes"][0] = 1
+d.get("list").append(1)
+d.get("dict", {})["n"] = 2
+d.setdefault("new", []).append(1)
+d.setdefault("dict", {})["n"] = 2
+y, d["dict"]["n"] = 1, 2
+y = d["dict"]["n"] = 2
+(lambda: d["list"].append(1))()
+for d["dict"]["n"] in x: pass
+""".strip().splitlines()
+
+KEPT = """
+y = d["dict"]; y["n"] = 2
+y = z = d["dict"]; y["n"] = 2
+(y := d["dict"])["n"] = 2
+(y := d["list"]).append(1)
+d["list"] += [1]
+d["dict"] |= {"n": 2}
+d["n"] += 1
+d["list"] = [*d["list"], 1]
+y = d["list"].pop()
+x.append(d["dict"].setdefault("n", 1))
+y = d["dict"].setdefault("list", [])
+y = d["dict"].get("list"); y.append(1)
+x[0] = d["list"]
+x[d["dict"]["n"] - 1] = d["list"]
+x[len(d["list"]) - 2] += 1
+x[:] = d["list"]
+x.append(d["list"])
+x.extend(d["list"])
+o.name = d["list"]
+o.name, x[0] = d["list"]
+x[0], o.name = d["list"], 1
+d["list"].count(1)
+d["list"].copy().append(1)
+(d["list"] + [1]).append(1)
+[d["list"]].append(1)
+{"a": d["list"]}["b"] = 1
+(d["list"] and x).append(1)
+(d["list"] if not x else x)[0] = 1
+y = d["list"].append
+d["dict"]
+d.get("absent", x).append(1)
+for x[0] in d["list"]: pass
+""".strip().splitlines()
+
+
+@pytest.fixture
+def d(d):
+    d.update(VALUES)
+    return d
+
+
+def warnings_of(statement, d, mode="exec"):
+    """Run a statement in a module, as in an interactive session, or in a function. Return its warnings."""
+    if mode == "function":
+        statement = f"def function(d=d, x=x, o=o):\n {statement}\nfunction()"
+    flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+    code = compile(f"{statement}\n", "<program>", "single" if mode == "single" else "exec", flags)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        result = eval(code, {"d": d, "x": [1], "o": Basket()})
+        if inspect.iscoroutine(result):
+            asyncio.run(result)
+    return caught
+
+
+@pytest.mark.parametrize("mode", ["exec", "single", "function"])
+def test_which_statements_get_a_warning(d, mode):
+    """The same holds in a transaction."""
+    for statement in LOST + KEPT:
+        d.update(VALUES)
+        direct = warnings_of(statement, d, mode)
+        with d.transaction() as t:
+            within = warnings_of(statement, t, mode)
+            t.update(VALUES)
+        for caught in (direct, within):
+            expected = [(LostChangeWarning, "<program>")] * (statement in LOST)
+            assert [(each.category, each.filename) for each in caught] == expected, statement
+
+
+def test_every_way_to_read(any_dict):
+    """Sub-dicts and coroutines get the warning too, with any copy."""
+    any_dict.update({"a/list": [], "b/list": []})
+    for prefix in ("a/", "b/"):
+        for read in [
+            'd["list"]',
+            'd.get("list", linearizable=True)',
+            '(await d.aio.get("list"))',
+            '(await d.aio.get("list", linearizable=True))',
+            '(await d.aio.setdefault("list", []))',
+        ]:
+            [warning] = warnings_of(f"{read}.append(1)", any_dict.sub(prefix))
+            assert warning.filename == "<program>"
+            assert "`d['list'] = value`" in str(warning.message)
+            assert not warnings_of(f"y = {read}; y.append(1)", any_dict.sub(prefix))
+
+
+@dataclass(slots=True)
+class Account:
+    tags: list[str] = field(default_factory=list)
+
+    def update(self):
+        """Has the name of a mutator, but may be there for another effect."""
+
+
+@dataclass
+class Basket:
+    name: str = ""
+    account: Account = field(default_factory=Account)
+
+    @property
+    def shared(self):
+        return []
+
+
+class Pickles:
+    encode = staticmethod(pickle.dumps)
+    decode = staticmethod(pickle.loads)
+
+
+def test_objects(d, tmp_path):
+    """Their attributes count as their parts, with `type=` and with a custom codec. Their own methods don't."""
+    with ReplicatedDict(tmp_path / "pickles", codec=Pickles(), options=QUICK, timeout=60) as pickles:
+        for view in (d.sub("baskets/", type=Basket), pickles):
+            view["a"] = Basket()
+            for lost in (".name = 'x'", ".name += 'x'", ".account.tags.append('x')", ".account.tags = []"):
+                assert len(warnings_of(f"d['a']{lost}", view)) == 1, lost
+            for other in (".account.update()", ".shared.append(1)", ".name.upper()"):
+                assert not warnings_of(f"d['a']{other}", view), other
+
+
+def test_as_an_error_it_is_raised_every_time(d):
+    """The read doesn't take it for a failure to decode."""
+    for _ in range(2):
+        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning):
+            d["list"].append(1)
+        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning):
+            d.aio["list"].append(1)
+
+
+def test_a_loop_gets_one_message(d):
+    """Python shows each message once, so it must not differ from key to key."""
+    assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
+
+
+@pytest.mark.parametrize(("key", "reads"), [("list", 1000), ("n", 10_000)])
+def test_only_the_first_reads_are_checked(d, key, reads):
+    """The views of a dict share that number."""
+    d["a/list"] = []
+    for _ in range(reads - 1):
+        d[key]
+    assert warnings_of("d['list'].append(1)", d.sub("a/"))
+    assert not warnings_of("d['list'].append(1)", d.sub("a/"))
+    assert not warnings_of("d['list'].append(1)", d)

@@ -1,0 +1,237 @@
+"""What becomes of a value that a transaction's body has changed in place."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import warnings
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
+
+import pytest
+
+from replidict import EncodingError, LostChangeWarning, ReplicatedDict
+from tests.support.clusters import QUICK
+from tests.support.internals import copy_of
+
+
+@pytest.fixture
+def d(d):
+    d.update(ann={"balance": 50}, takings=0)
+    return d
+
+
+def pay(t):
+    account = t["ann"]
+    account["balance"] -= 10
+    t["takings"] += 10
+
+
+async def pay_in_a_block(a, **how):
+    async with a.transaction(**how) as t:
+        account = t["ann"]
+        account["balance"] -= 10
+        t["takings"] += 10
+
+
+def pay_with(d, **how):
+    with d.transaction(**how) as t:
+        account = t["ann"]
+        account["balance"] -= 10
+        t["takings"] += 10
+
+
+def pay_with_await(d, **how):
+    asyncio.run(pay_in_a_block(d.aio, **how))
+
+
+WAYS = [
+    pay_with,
+    lambda d, **how: d.transact(pay, **how),
+    pay_with_await,
+    lambda d, **how: asyncio.run(d.aio.transact(pay, **how)),
+]
+
+
+def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
+    """The warning comes first, so that as an error it prevents the commit."""
+    for way in WAYS:
+        if way is pay_with_await and copy_of(any_dict).prefixes is not None:
+            continue  # such a block can't read through the node
+        any_dict.update(ann={"balance": 50}, takings=0)
+        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning, match=r"'ann'.*writeback=True"):
+            way(any_dict)
+        assert any_dict.snapshot() == {"ann": {"balance": 50}, "takings": 0}
+        way(any_dict, writeback=True)
+        assert any_dict.snapshot() == {"ann": {"balance": 40}, "takings": 10}
+        way(any_dict, writeback=False)
+        assert any_dict.snapshot() == {"ann": {"balance": 40}, "takings": 20}
+
+
+def test_a_copy_that_is_used_gets_no_warning(d):
+    """Its key is assigned or deleted, or it is stored elsewhere or returned."""
+    kept = []
+    uses = [
+        lambda t, value: t.set("ann", value),
+        lambda t, value: t.set("ann", {"balance": 1}),
+        lambda t, value: t.pop("ann") and None,
+        lambda t, value: t.set("bob", value),
+        lambda t, value: t.set("all", {"accounts": [value]}),
+        lambda t, value: d.queue("jobs/").put([value], t),
+        lambda t, value: d.stream("log/").append(value, t),
+        lambda t, value: kept.append(value),
+        lambda t, value: value,
+        lambda t, value: (1, [value]),
+    ]
+
+    def body(t, use):
+        value = t["ann"]
+        value["seen"] = True
+        return use(t, value)
+
+    for use in uses:
+        d["ann"] = {"balance": 50}
+        d.transact(body, use)
+        d["ann"] = {"balance": 50}
+        with d.transaction() as t:
+            value = t["ann"]
+            value["seen"] = True
+            kept.append(use(t, value))
+
+
+def test_a_loop_over_the_values_is_checked(d):
+    """The warning points at the program."""
+
+    def reset(t):
+        for _, account in t.scan("a"):
+            account["balance"] = 0
+
+    with pytest.warns(LostChangeWarning, match="'ann'") as caught:
+        d.transact(reset)
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_every_read_gives_the_same_object(d):
+    """So does a read of what the body has assigned."""
+    d["a/list"] = []
+    with d.transaction(writeback=True) as t:
+        value = t["a/list"]
+        view = t.sub("a/")
+        reads = [view["list"], view.get("list"), view.setdefault("list"), view.versioned("list").value]
+        reads += [*view.values(), view.scan()[0][1], dict(view.items())["list"]]
+        assert all(each is value for each in reads)
+        t["new"] = new = []
+        assert t["new"] is new
+        new.append(1)
+        t.setdefault("other", []).append(2)
+        value.append(3)
+        assert view.pop("list") == [3]
+    assert d.snapshot() == {"ann": {"balance": 50}, "takings": 0, "new": [1], "other": [2]}
+
+
+def test_only_changes_are_stored(d):
+    """They keep their ttl and their lease."""
+    with d.lease(ttl=600) as lease:
+        d.set("leased", [], lease=lease)
+        d.set("expiring", [], ttl=600)
+        before = d.versioned("ann")
+        with d.transaction(writeback=True) as t:
+            assert t["ann"] == before.value
+            t.set("new", [], ttl=600)
+            for key in ("leased", "expiring", "new"):
+                t[key].append(1)
+        assert d.get_many(["leased", "expiring", "new"]) == {"leased": [1], "expiring": [1], "new": [1]}
+        assert d.versioned("ann").revision == before.revision
+    assert "leased" not in d and d.ttl("expiring") and d.ttl("new")
+
+
+def test_a_deleted_key_stays_deleted(d):
+    """Even if a loop reads it afterwards."""
+    d["bob"] = {}
+    with d.transaction(writeback=True) as t:
+        for key, account in t.items():
+            if key != "takings":
+                t.pop("bob", None)
+                account["seen"] = True
+    assert d.snapshot() == {"ann": {"balance": 50, "seen": True}, "takings": 0}
+
+
+def test_a_retry_begins_with_new_objects(d):
+    """The change of the attempt that had a conflict is not repeated."""
+    conflicts = [d.submit]
+
+    def body(t):
+        pay(t)
+        if conflicts:
+            conflicts.pop()("takings", 100).result()
+
+    d.transact(body, writeback=True)
+    assert d.snapshot() == {"ann": {"balance": 40}, "takings": 110}
+
+
+def test_a_change_that_cant_be_stored_fails_the_transaction(d):
+    """The error names the key."""
+    with pytest.raises(EncodingError, match="'ann'"), d.transaction(writeback=True) as t:
+        t["ann"]["balance"] = object()
+        t["takings"] += 10
+    assert d["takings"] == 0
+    with pytest.raises(ValueError, match="writeback='yes'"):
+        d.transact(pay, writeback="yes")
+
+
+@dataclass
+class Account:
+    balance: int
+    id: UUID = field(default_factory=uuid4)
+
+
+def test_typed_views(d):
+    """A default factory makes no false change. A view with another type sees the changes so far."""
+    d["a/ann"] = {"balance": 50}
+    accounts = d.sub("a/", type=Account)
+    assert accounts.transact(lambda t: t["ann"].balance) == 50
+    with pytest.warns(LostChangeWarning):
+        accounts.transact(lambda t: setattr(t["ann"], "balance", 0))
+    with d.transaction(writeback=True) as t:
+        t.sub(accounts)["ann"].balance -= 10
+        t.sub("a/", type=Account)["ann"].balance -= 10
+        t["a/ann"]["balance"] -= 10
+    assert accounts["ann"].balance == 20
+
+
+class Plain:
+    """Is compared by identity."""
+
+    number = 0
+
+
+class Pickles:
+    def __init__(self, salt):
+        self._salt = salt
+
+    def encode(self, value):
+        return os.urandom(self._salt) + pickle.dumps(value)
+
+    def decode(self, data):
+        return pickle.loads(data[self._salt :])  # noqa: S301 -- it is our own
+
+
+@pytest.mark.parametrize(
+    ("salt", "make", "can_tell"), [(0, Plain, True), (8, lambda: Account(0), True), (8, Plain, False)]
+)
+def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, make, can_tell):
+    """Either the codec's bytes or the class's `==` must show a change."""
+
+    def change(t):
+        value = t["k"]
+        value.balance = 1
+
+    with ReplicatedDict(tmp_path / "pickles", codec=Pickles(salt), options=QUICK, timeout=60) as d:
+        d["k"] = make()
+        d.transact(lambda t: bool(t["k"]))
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            d.transact(change)
+        assert len(caught) == can_tell
+        d.transact(change, writeback=True)
+        assert d["k"].balance == 1
