@@ -94,7 +94,7 @@ class Copies:
         self._warned = warned
         self._copies: list[
             tuple[ValueSource, list[Any]]
-        ] = []  # each value is in a list of its own, to count its references
+        ] = []  # each in a list of its own, for `_is_kept`
         self._stored: list[Any] = []  # what these values refer to counts as kept
 
     def read(self, source: ValueSource) -> Any:
