@@ -16,6 +16,7 @@ from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, TimedCall, running_in
 from replidict.errors import brief
 from replidict.options import Seconds
+from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.stop_signals import on_stop_signal
 
 
@@ -52,6 +53,7 @@ class Worker(BaseWorker):
 
         Idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the background.
         """
+        self._is_interrupted |= is_interrupted()
         self._begin_stop()
         if running_in.get() is not self:
             await ended(self._task, on_cancel=self._hurry)
@@ -64,7 +66,7 @@ class Worker(BaseWorker):
 
     async def _work(self) -> None:
         """Run until a signal arrives or the caller is cancelled. Raises the error that has ended the worker, if any."""
-        with on_stop_signal(self._interrupt):
+        with on_stop_signal(self._on_signal):
             ticks = asyncio.create_task(_tick())
             try:
                 await ended(self._task, on_cancel=self._on_cancel)
@@ -76,6 +78,7 @@ class Worker(BaseWorker):
 
     def _on_cancel(self) -> None:
         """Stop as after a signal, which may be the cause of the cancellation. A second one ends the grace period."""
+        self._is_interrupted = True
         self._interrupt()
         if self._was_cancelled:
             self._hurry()

@@ -13,9 +13,10 @@ from typing import Any
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, acquire, is_held, release
 from replidict.copy.locks import LockSpec
-from replidict.copy.waiting import ThreadWaiter, run
+from replidict.copy.waiting import Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.errors import ClosedError, ReplidictError
 from replidict.operations.arguments import check_has_run, check_iterates_nothing
+from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import Latch, in_node_thread
 
 logger = logging.getLogger(__name__)
@@ -86,6 +87,7 @@ class Leadership(Unpicklable):
         self._waiter = ThreadWaiter(core.copy)
         self._stopping = Latch()
         self._ended = Latch()
+        self._is_interrupted = False  # whether `stop` was called after Ctrl-C
         self._held: Held | None = None
         self.error: Exception | None = None
         """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
@@ -103,6 +105,7 @@ class Leadership(Unpicklable):
         If `work` is still running after the dict's timeout, the `held.on_lost` callbacks are called and the lock is
         released anyway. Thread-safe and idempotent.
         """
+        self._is_interrupted = is_interrupted()
         self._stopping.set()
         self._waiter.end()
         held = self._held
@@ -163,10 +166,14 @@ class Leadership(Unpicklable):
             if held.lost.is_set():
                 outcome = WorkResult.LOST
             try:
-                run(self._copy, release, held, self._timeout)
+                run(self._copy, self._release, held)
             except ReplidictError:
                 outcome = WorkResult.LOST
         return outcome
+
+    def _release(self, waiter: Waiter, held: Held) -> Steps[None]:
+        steps = release(waiter, held, self._timeout)
+        return while_led(self._copy, steps) if self._is_interrupted else steps
 
     def _note_exit(self, error: SystemExit) -> None:
         """Stop this candidate, because its work has called `sys.exit`."""

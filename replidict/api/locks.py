@@ -195,7 +195,7 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     write = locks.release(request, applied.finish)
     if write is None or in_node_thread():
         return
-    if not (yield from applied.wait(seconds)):
+    if not (yield from applied.wait_for_cleanup(seconds)):
         locks.log_unreleased(request, seconds)
         return
     try:
@@ -466,7 +466,7 @@ class Lock(BlockingLock):
         """Release the lock. Waits until the release is applied, up to the dict's timeout.
 
         Without a majority, a warning is logged and the lock stays held until a majority is back. If this process exits
-        first, the lock expires after its `ttl`.
+        first, the lock expires after its `ttl`. After Ctrl-C, the call waits only as long as there is a leader.
 
         Raises:
             RuntimeError: The lock is not held.

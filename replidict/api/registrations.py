@@ -303,7 +303,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
         applied = Pending(waiter)
         self._keeper.close(applied.finish)
         if not in_node_thread():
-            yield from applied.wait(self._timeout)
+            yield from applied.wait_for_cleanup(self._timeout)
 
     def __repr__(self) -> str:
         state = "closed" if self._keeper.closed else "registered" if self.is_registered else "lapsed"

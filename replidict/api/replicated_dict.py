@@ -2561,8 +2561,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Thread-safe, idempotent, and allowed in signal handlers. Writes in progress in other threads raise
         `OutcomeUnknown` or `ClosedError`. `close` first waits until all writes made with `submit` have completed or
-        timed out. Then it waits up to ten seconds for the callbacks of their futures to finish. With `discover`, a
-        voter hands its vote to a standby, if there is one, and waits up to five seconds for that.
+        timed out, or after Ctrl-C only as long as there is a leader. Then it waits up to ten seconds for the callbacks
+        of their futures to finish. With `discover`, a voter hands its vote to a standby, if there is one, and waits up
+        to five seconds for that.
 
         `close` does not wait if it is called from one of those callbacks, from a signal handler that has interrupted a
         backup, or from the node's thread. In these cases, the node may keep running for a moment

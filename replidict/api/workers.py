@@ -16,6 +16,7 @@ Rules:
 7. Whatever a job's code raises, even `SystemExit`, only ends that attempt, unless a signal handler has raised it.
 8. The supervisor enforces the time limit too, so that it holds during an outage. It gives the job back, and cancels the
    handler if that is a task. A handler that still runs `STUCK_AFTER` seconds later is reported.
+9. After Ctrl-C or a cancellation, the worker waits for the cluster only as long as there is a leader.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
 from replidict.copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
 from replidict.copy.locks import ASKED, LockRequest
-from replidict.copy.waiting import Pending, Steps, ThreadWaiter, Waiter
+from replidict.copy.waiting import LEADER_POLL, Pending, Steps, ThreadWaiter, Waiter, while_led
 from replidict.errors import (
     ClosedError,
     DecodingError,
@@ -58,6 +59,7 @@ from replidict.machine.access.rights import Touch
 from replidict.machine.queues import OUT_OF_TIME
 from replidict.operations.arguments import check_plain, check_runs, check_takes, number_of, seconds_of
 from replidict.options import Seconds
+from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.logging_thread import INTERVAL, Logger
 from replidict.runtime.stop_signals import StopRequests, is_from_signal, on_stop_signal
 from replidict.runtime.threads import Latch, await_exit, clock, in_node_thread
@@ -185,6 +187,7 @@ class BaseWorker(Unpicklable):
         self._ended = Latch()
         self._error: BaseException | None = None
         self._stop_requests = StopRequests()
+        self._is_interrupted = False  # rule 9
         self._process = os.getpid()
         self._has_finished_job = False
         self._warned_at: float | None = None  # when the worker has last logged that it gets no jobs, until it gets one
@@ -216,6 +219,10 @@ class BaseWorker(Unpicklable):
         """Take no more jobs, and end the grace period."""
         self._hurried = True
         self._begin_stop()
+
+    def _on_signal(self, number: int) -> None:
+        self._is_interrupted |= number == signal.SIGINT
+        self._interrupt()
 
     def _interrupt(self) -> None:
         """Begin to stop or, if this is a second request to do so, end the grace period."""
@@ -423,8 +430,12 @@ class BaseWorker(Unpicklable):
                 self._grace,
                 counted(running, "job"),
             )
-        for left in self._until(lambda: self._hurried or all(slot.over for slot in self._slots), self._grace):
+        for left in self._until(lambda: self._hurried or all(map(self._is_over, self._slots)), self._grace):
             yield min(left or 0.0, self._enforce_time_limit() or inf)
+
+    def _is_over(self, slot: Slot) -> bool:
+        """Whether a slot has ended, or only waits in vain for its job to be removed (rule 9)."""
+        return slot.over or (slot.returned and self._is_interrupted and not self._core.copy.has_leader)
 
     def _enforce_time_limit(self) -> float | None:
         """End the jobs that have run out of time, and report handlers that run on (rule 8). Returns the seconds until
@@ -491,10 +502,11 @@ class BaseWorker(Unpicklable):
         """Wait until the cluster has ended the worker's requests, because the process may exit next. An idle worker
         doesn't wait for the end of an outage."""
         seconds = self._core.timeout
-        yield from self._until(lambda: all(slot.over or slot.abandoned for slot in self._slots), seconds)
+        yield from self._until(lambda: all(self._is_over(slot) or slot.abandoned for slot in self._slots), seconds)
         with suppress(ReplidictError):
             if had_jobs or self._core.copy.status().leader is not None:
-                yield from self._supervisor.write(NOTHING, seconds)  # writes are applied in order
+                write = self._supervisor.write(NOTHING, seconds)  # writes are applied in order
+                yield from while_led(self._core.copy, write) if self._is_interrupted else write
             return
         if had_jobs:
             logger.warning(
@@ -511,7 +523,7 @@ class BaseWorker(Unpicklable):
         clock = self._core.copy.clock
         deadline = clock() + seconds
         while not condition() and (left := deadline - clock()) > 0:
-            yield left
+            yield min(left, LEADER_POLL) if self._is_interrupted else left
 
     def __repr__(self) -> str:
         state = "stopped" if self._ended.is_set else "stopping" if self._stopping else "running"
@@ -543,11 +555,12 @@ class Worker(BaseWorker):
         Jobs that are still running then are given back without using up an attempt, and their `job.lost` is set. Their
         threads run on, but don't keep the program from exiting. A handler's own `ThreadPoolExecutor` does, because
         Python waits for its tasks. Ctrl-C ends the grace period early. Giving jobs back needs a majority, so during an
-        outage, the call can take the dict's timeout longer than `grace`.
+        outage, the call can take the dict's timeout longer than `grace`, except after Ctrl-C.
 
         Thread-safe and idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the
         background.
         """
+        self._is_interrupted |= is_interrupted()
         self._begin_stop()
         # The thread is not alive in a forked child.
         if running_in.get() is self or in_node_thread() or not self._thread.is_alive():
@@ -576,7 +589,7 @@ class Worker(BaseWorker):
 
     def _work(self) -> None:
         """Run until a signal arrives. Raises the error that has ended the worker, if any."""
-        with on_stop_signal(self._interrupt), self:
+        with on_stop_signal(self._on_signal), self:
             self._start()._await_end()
             time.sleep(self._until_copy_arrives)
         if self._error is not None:

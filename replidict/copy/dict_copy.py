@@ -256,7 +256,12 @@ class DictCopy(ABC):
 
     @property
     def _expects_data(self) -> bool:
-        return self.is_new and self.consensus.state.leader is not None
+        return self.is_new and self.has_leader
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether a leader is known."""
+        return self.consensus.state.leader is not None
 
     def await_copy(self, seconds: float | None = None) -> None:
         """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
@@ -524,7 +529,7 @@ class DictCopy(ABC):
 
     def fallback_due(self) -> float:
         """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
-        if self.is_unconfirmed and self._held_calls and self.consensus.state.leader is None:
+        if self.is_unconfirmed and self._held_calls and not self.has_leader:
             return self._patient_until
         return inf
 

@@ -27,6 +27,7 @@ from typing_extensions import override
 from replidict.copy.calls import given_up
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.proposals import Write
+from replidict.copy.waiting import LEADER_POLL
 from replidict.errors import (
     NotCommitted,
     OutcomeUnknown,
@@ -36,6 +37,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine import commands as cmd
+from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread
@@ -46,6 +48,9 @@ logger = Logger(__name__)
 CALLBACKS_WITHIN = 10.0
 """How long `join` waits for callbacks to finish, in seconds. There must be a limit, because a callback may itself be
 waiting for something that the caller of `close` holds, such as a lock."""
+
+ELECTION_TIME = 1.0
+"""For how many seconds `close` waits for submitted writes after Ctrl-C, although there is no leader."""
 
 BACKLOG_BYTES = 32 * 1024 * 1024
 """How much memory unanswered writes may take."""
@@ -126,6 +131,13 @@ class _WriteFuture(Future[Any]):
         """Wait until the write is answered or has timed out, without retrieving its result."""
         if not self._answered.wait(self.deadline - clock()):
             self.settle()
+
+    def await_while_led(self, at_least_until: float) -> None:
+        """Like `await_answer`, but give up as soon as there is no leader and that time has passed."""
+        while clock() < self.deadline and (self._futures.copy.has_leader or clock() < at_least_until):
+            if self._answered.wait(LEADER_POLL):
+                break
+        self.settle()
 
     def settle(self) -> object:
         """Return the write's result or error. If there is no answer yet, the first call gives up on the write, and
@@ -220,7 +232,12 @@ class Futures:
 
     def await_answers(self) -> None:
         """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""
-        failures = [future.exception() for future in self._under_way.copy() if not future.told]
+        futures = [future for future in self._under_way.copy() if not future.told]
+        if futures and is_interrupted():
+            at_least_until = clock() + ELECTION_TIME
+            for future in futures:
+                future.await_while_led(at_least_until)
+        failures = [future.exception() for future in futures]
         failures = [failure for failure in failures if failure is not None]
         if failures:
             logger.warning(

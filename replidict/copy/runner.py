@@ -183,7 +183,7 @@ class ThreadRunner:
             self._thread.end_unstarted()
         elif can_wait and farewell:
             self.futures.await_answers()
-            self._revoke(REVOKE_TIMEOUT if self.copy.consensus.state.leader is not None else 0.0)
+            self._revoke(REVOKE_TIMEOUT if self.copy.has_leader else 0.0)
             self._hand_over()
         if not can_wait:
             self._close_later()

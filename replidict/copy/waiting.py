@@ -8,6 +8,8 @@ Rules:
 3. If a caller is interrupted or cancelled, its generator is closed, and withdraws its requests. Writes are special:
    Ctrl-C drops a write that has not been sent yet, but cancelling a task leaves the write pending.
 4. A node's thread never waits, because it might wait for itself.
+5. After Ctrl-C or a cancellation, a call that only cleans up stops waiting once there is no leader. Its request stays
+   queued.
 
 `ThreadWaiter` runs a generator in a thread, and `aio.waiting.TaskWaiter` runs it in a coroutine.
 """
@@ -16,6 +18,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
+from contextlib import closing
 from contextvars import ContextVar
 from math import inf
 from typing import TypeAlias, TypeVar, TypeVarTuple
@@ -30,6 +33,7 @@ from replidict.copy.queries import Query
 from replidict.copy.reads import QueryRead, Read
 from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
 from replidict.machine import commands as cmd
+from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import WaitLock, in_node_thread
 
 Returned = TypeVar("Returned")
@@ -40,6 +44,9 @@ Steps: TypeAlias = Generator[float | None, bool, Returned]
 
 ANSWER_TIME = 1.0
 """A node or a cluster that works may need this many seconds to answer a request."""
+
+LEADER_POLL = 0.05
+"""How often an interrupted caller checks whether there still is a leader, in seconds (rule 5)."""
 
 on_write: ContextVar[Callable[[DictCopy, Prepared], object] | None] = ContextVar("replidict.on_write", default=None)
 """A function that is called before each write that this thread or task waits for. A transaction's body sets it, to
@@ -202,6 +209,21 @@ def answer_of(copy: DictCopy, read: QueryRead, seconds: float) -> Steps[Answer]:
     return read.take()
 
 
+def while_led(copy: DictCopy, steps: Steps[Returned]) -> Steps[Returned]:
+    """Run a generator, but let each of its waits time out as soon as there is no leader (rule 5)."""
+    with closing(steps):
+        try:
+            seconds = next(steps)
+            while True:
+                deadline = inf if seconds is None else copy.clock() + seconds
+                woken = False
+                while not woken and copy.has_leader and (left := deadline - copy.clock()) > 0:
+                    woken = yield min(left, LEADER_POLL)
+                seconds = steps.send(woken)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+
+
 class Pending:
     """Something that a waiter expects to happen once. Pass `finish` to the node as a callback."""
 
@@ -223,6 +245,11 @@ class Pending:
         while (yield None if seconds == inf else seconds) and not self._finished:
             seconds = max(deadline - clock(), 0.0)
         return self._finished
+
+    def wait_for_cleanup(self, seconds: float) -> Steps[bool]:
+        """Like `wait`, for the release of a lock or the like (rule 5)."""
+        steps = self.wait(seconds)
+        return while_led(self._waiter.copy, steps) if is_interrupted() else steps
 
 
 class ThreadWaiter(Waiter):

@@ -4,7 +4,7 @@ Rules:
 
 1. A query that is not in `TOUCHES` is refused, and so is one that names a key, queue, stream or lock that the token may
    not read. A query for a prefix is answered as if the dict had only what the token may read.
-2. An answer doesn't show the numbers of leases and requests. A process counts its leases upwards, so a token's holder
+2. An answer doesn't show the numbers of leases and requests. A member counts its leases upwards, so a token's holder
    could otherwise take the number of another program's next lease.
 """
 

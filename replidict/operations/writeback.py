@@ -92,9 +92,7 @@ class Copies:
 
     def __init__(self, warned: Warned) -> None:
         self._warned = warned
-        self._copies: list[
-            tuple[ValueSource, list[Any]]
-        ] = []  # each in a list of its own, for `_is_kept`
+        self._copies: list[tuple[ValueSource, list[Any]]] = []  # each in a list of its own, for `_is_kept`
         self._stored: list[Any] = []  # what these values refer to counts as kept
 
     def read(self, source: ValueSource) -> Any:

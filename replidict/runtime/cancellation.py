@@ -1,11 +1,14 @@
 """Lets a coroutine that is cancelled end the blocking call that a thread makes for it, such as opening a dict.
 
-The thread's waits check for that themselves. In any other thread, the functions of this module do nothing.
+The thread's waits check for that themselves. In any other thread, these checks do nothing. `is_interrupted` works
+everywhere, and tells code that cleans up to hurry.
 """
 
 from __future__ import annotations
 
 import socket
+import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -24,6 +27,7 @@ class Cancellation:
     def __init__(self) -> None:
         self.is_requested = False
         self.sockets: list[socket.socket] = []
+        self.caller_is_interrupted = is_interrupted()
 
     def run(self, function: Callable[[], Returned]) -> Returned:
         """Call a function in this thread. It may raise `Cancelled` once `request` has been called."""
@@ -42,6 +46,23 @@ class Cancellation:
 
 
 _current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
+
+
+def is_interrupted() -> bool:
+    """Whether the caller is cleaning up after Ctrl-C, or after a cancellation, which is how asyncio reports that."""
+    if (cancellation := _current.get()) is not None and cancellation.caller_is_interrupted:
+        return True
+    error = sys.exception()
+    if error is None and not threading.main_thread().is_alive():
+        error = getattr(sys, "last_value", None)  # it has ended the program
+    cancelled = getattr(sys.modules.get("asyncio"), "CancelledError", KeyboardInterrupt)
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, KeyboardInterrupt | cancelled):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False
 
 
 def give_up_if_cancelled() -> None:

@@ -28,7 +28,7 @@ SAME_REQUEST = 1.0
 """Signals that arrive within this many seconds of the first one are copies of it (rule 5)."""
 
 _SIGNALS = signal.SIGTERM, signal.SIGINT
-_listeners: dict[object, Callable[[], object]] = {}
+_listeners: dict[object, Callable[[int], object]] = {}
 _in_main_thread: set[object] = set()
 _earlier: dict[int, Any] = {}
 
@@ -65,8 +65,8 @@ def is_from_signal(error: BaseException) -> bool:
 
 
 @contextmanager
-def on_stop_signal(listener: Callable[[], object]) -> Iterator[None]:
-    """Call `listener` for each SIGTERM or SIGINT during the block. It runs in a signal handler, and must not block."""
+def on_stop_signal(listener: Callable[[int], object]) -> Iterator[None]:
+    """Call `listener` with each SIGTERM or SIGINT during the block. It runs in a signal handler, and must not block."""
     call = object()
     try:
         _listeners[call] = listener
@@ -98,7 +98,7 @@ def _restore() -> None:
 
 def _report(number: int, frame: object) -> None:
     for listener in list(_listeners.values()):
-        listener()
+        listener(number)
 
 
 def _forget() -> None:

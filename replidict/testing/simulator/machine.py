@@ -149,8 +149,10 @@ class SimulatedNode(RaftNode):
 
     @override
     def await_copy(self, seconds: float | None = None) -> None:
-        """Raise an error instead of waiting, because only coroutines can wait in a simulation."""
-        self.fall_back()
+        """Raise an error instead of waiting, because only coroutines can wait in a simulation. An unconfirmed
+        copy is read as it is, as in the thread of a real node."""
+        if self.is_unconfirmed:
+            return
         if not self.is_readable:
             raise self.copy_timeout(0.0)
         super().await_copy(seconds)

@@ -1,0 +1,105 @@
+"""Ctrl-C ends a program that has no majority. Its timeout is so long that each test would hang if it waited for that."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from replidict import NotCommitted, OutcomeUnknown
+from tests.support.clusters import QUICK, cluster, free_addresses, opener_for, set_timeout, standing_still
+
+FOR_EVER = 36_000
+
+
+@contextmanager
+def doomed(root, kind="own"):
+    """Yield a dict, and a function that takes its majority away."""
+    with cluster(root, 2, options=QUICK, timeout=60) as (node, other):
+        d = node if kind == "own" else opener_for(node, root / "n0", kind, timeout=60)()
+        d["k"] = 0
+        set_timeout(d, FOR_EVER)
+        with d:
+            yield d, other.close
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "connected-none"])
+def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
+    """The writes say that they were not confirmed."""
+    leads = threading.Event()
+    with pytest.raises(KeyboardInterrupt), doomed(tmp_path, kind) as (d, lose_majority):
+        candidate = d.run_as_leader("leader", lambda held: leads.set() or held.lost.wait(), ttl=FOR_EVER)
+        assert leads.wait(60)
+        with d.lock("lock", ttl=FOR_EVER), d.lease(ttl=FOR_EVER), d.register("me", 1, ttl=FOR_EVER):
+            lose_majority()
+            pending = d.submit("k", 1)
+            try:
+                raise KeyboardInterrupt
+            finally:
+                candidate.stop()
+    assert isinstance(pending.exception(), NotCommitted | OutcomeUnknown)
+
+
+def test_a_coroutine(tmp_path):
+    """asyncio turns Ctrl-C into the cancellation of the main task."""
+
+    async def main(a, lose_majority):
+        leads = asyncio.Event()
+
+        async def lead(held):
+            leads.set()
+            await asyncio.Future()
+
+        try:
+            async with a.lock("lock", ttl=FOR_EVER), a.run_as_leader("leader", lead, ttl=FOR_EVER):
+                await leads.wait()
+                lose_majority()
+                a.sync.submit("k", 1)
+                signal.raise_signal(signal.SIGINT)
+                await asyncio.Future()
+        finally:
+            await a.close()
+
+    with doomed(tmp_path) as (d, lose_majority), pytest.raises(KeyboardInterrupt):
+        asyncio.run(main(d.aio, lose_majority))
+
+
+def test_a_worker(tmp_path, caplog):
+    """Its handler has finished a job that can't be removed."""
+    with doomed(tmp_path) as (d, lose_majority):
+        jobs = d.queue("jobs/", ttl=FOR_EVER)
+        jobs.put(1)
+
+        def handle(job):
+            lose_majority()
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        jobs.work(handle, grace=FOR_EVER)
+    assert "has not confirmed" in caplog.text
+
+
+def test_the_dict_is_closed_at_exit(tmp_path):
+    """Python is no longer handling the `KeyboardInterrupt` then."""
+    address, peer = free_addresses(2)
+    program = f"""if True:
+        from replidict import ReplicatedDict
+        d = ReplicatedDict({str(tmp_path)!r}, address={address!r}, peers=[{peer!r}], timeout={FOR_EVER})
+        d.submit("k", 1)
+        raise KeyboardInterrupt
+    """
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300, check=False)
+    assert "1 submitted write had failed" in ended.stderr
+
+
+def test_with_a_leader_nothing_is_dropped(d):
+    """However slow the node is, a release is applied before the call returns."""
+    with suppress(KeyboardInterrupt), d.lock("lock"):
+        with standing_still(d):
+            pending = d.submit("k", 1)
+        raise KeyboardInterrupt
+    assert d.locks() == () and pending.result()
