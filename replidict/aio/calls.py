@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from replidict.copy.waiting import Returned
 from replidict.runtime.cancellation import Cancellation
-from replidict.runtime.threads import OWN_THREADS, clock
+from replidict.runtime.threads import OWN_THREADS
 
 
 async def in_thread(
@@ -59,6 +59,7 @@ async def ended(
     If the caller was cancelled, `CancelledError` is raised after the wait, so that the work does not outlive its
     caller.
     """
+    clock = asyncio.get_running_loop().time
     deadline = None if seconds is None else clock() + seconds
     cancelled: CancelledError | None = None
     while not future.done():

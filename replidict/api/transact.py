@@ -18,7 +18,7 @@ from replidict.api.core import DictCore
 from replidict.api.transaction import Transaction, TransactionState, conflict, named, running_body
 from replidict.copy.calls import NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.waiting import Steps, Waiter, on_write
+from replidict.copy.waiting import ANSWER_TIME, Steps, Waiter, on_write
 from replidict.errors import TransactionConflict, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
@@ -206,8 +206,11 @@ class Attempts:
             self._turns.leave()
 
     def seconds(self) -> float:
-        """How long this attempt may wait for its writes to commit, in seconds."""
-        return self._seconds if self._runs == 1 else max(self._deadline - self._clock(), 0.0)
+        """How long this attempt may wait for its writes to commit, in seconds. One that ends just before the deadline
+        still gets the time for an answer, or its outcome would be unknown on a healthy cluster."""
+        if self._runs == 1:
+            return self._seconds
+        return max(self._deadline - self._clock(), min(self._seconds, ANSWER_TIME))
 
     def is_late(self) -> bool:
         """Whether the deadline of the whole call has passed."""

@@ -71,7 +71,9 @@ class StopCallbacks:
                 return
             try:
                 callback(failure)
-            except Exception:
+            except SystemExit:
+                logger.error("an on_stop callback called sys.exit(), which ends only its thread: use os._exit()")
+            except BaseException:
                 logger.exception("an on_stop callback raised an exception")
 
 

@@ -1,4 +1,4 @@
-"""Ctrl-C ends a program that has no majority. Its timeout is so long that each test would hang if it waited for that."""
+"""Ctrl-C ends a program that has no majority. Each test would hang if it waited for the dict's long timeout."""
 
 from __future__ import annotations
 
