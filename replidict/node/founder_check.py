@@ -8,7 +8,7 @@ Rules:
    another cluster refuses the handshake of a member, and anybody can forge that refusal.
 2. It neither votes nor stands until each peer is connected or has answered that it has no entries, but it waits for at
    most `FIRST_WAIT` seconds. A refused connection is no answer, because that node may be restarting. The founder goes
-   on asking afterwards.
+   on asking afterwards. It needn't wait if a connected member has entries, because its cluster exists already.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
 4. While an address is taken, the founder neither votes nor stands. Only another answer from that address frees it, and
@@ -53,6 +53,7 @@ class FounderCheck:
         self._calls: dict[str, Call[Status]] = {}
         self._asked_at: dict[str, float] = {}
         self._wait_until: float | None = None
+        self._with_entries: set[str] = set()  # the members of this cluster that have answered that they have entries
         # Other threads read these, so they are replaced, never changed.
         self.taken = self._read_taken()
         """The addresses at which another cluster was found."""
@@ -106,7 +107,7 @@ class FounderCheck:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight
 
     def _on_connected(self, address: str) -> None:
-        self.awaited -= {address}
+        self.awaited = frozenset() if address in self._with_entries else self.awaited - {address}
         self._note(address)
         self._set_taken(self.taken - {address})
 
@@ -122,11 +123,12 @@ class FounderCheck:
         self._note(address, failure=why)
 
     def _on_answer(self, address: str, status: Status) -> None:
-        # A node of this cluster that has entries is awaited until it connects, because it may know that this founder
-        # has lost its disk.
+        is_foreign = self._is_foreign(status)
         if not has_entries(status):
             self.awaited -= {address}
-        is_foreign = self._is_foreign(status)
+        elif not is_foreign:
+            # It is awaited until it connects, because it may know that this founder was removed or has lost its disk.
+            self._with_entries.add(address)
         self._note(address, stranger=_describe_foreign(status) if is_foreign else "")
         if is_foreign and has_entries(status):
             self._set_taken(self.taken | {address})

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from replidict.autopilot_state import AutopilotState
+from replidict.node.founder_check import FIRST_WAIT
 from replidict.protocol.peer_messages import AppendEntries, RequestVote
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Members
@@ -63,6 +64,28 @@ def a_late_founder_is_needed(site: Site) -> None:
     site.crash("a")
     site.open("bc", "abcde")
     site.elect("bcd")
+
+
+def a_late_founder_restores_the_majority(site: Site) -> None:
+    site.open("ab", "abc")
+    site.elect("ab")
+    site.crash("b")
+    site.open("c", "abc")
+    began = site.loop.now
+    site.elect("ac")
+    if site.loop.now - began >= FIRST_WAIT:
+        raise Violation("progress", "c has waited for b, although the cluster exists")
+
+
+def a_member_is_slow_to_refuse_two_empty_founders(site: Site) -> None:
+    site.open("abc", "abc")
+    site.elect("abc")
+    site.network.refuse_between([frozenset(addresses("ab")), frozenset(addresses("ac"))])
+    site.wipe("b", "abc")
+    site.wipe("c", "abc")
+    site.wait(2.5)
+    if site.node("b").engine.state.term:
+        raise Violation("second cluster", "b and c have held an election before a could refuse them")
 
 
 def one_founder_has_a_typo(site: Site) -> None:

@@ -70,6 +70,24 @@ def only_another_cluster_counts() -> Replacements:
     yield FounderCheck, "_is_foreign", lambda self, status: True
 
 
+@mutant(stories.a_late_founder_restores_the_majority)
+def no_wait_once_the_cluster_exists() -> Replacements:
+    "A cluster has no leader for three more seconds."
+    on_connected = FounderCheck._on_connected
+
+    def forgetful(self, address):
+        self._with_entries.clear()
+        on_connected(self, address)
+
+    yield FounderCheck, "_on_connected", forgetful
+
+
+@mutant(stories.a_member_is_slow_to_refuse_two_empty_founders)
+def wait_until_a_member_connects() -> Replacements:
+    "Two founders that have lost their disks found an empty cluster beside the third."
+    yield FounderCheck, "_on_answer", lambda self, address, status: setattr(self, "awaited", self.awaited - {address})
+
+
 @mutant(stories.one_founder_has_a_typo)
 def only_a_node_with_entries_counts() -> Replacements:
     "One founder with a typo holds up all the others."
