@@ -571,9 +571,10 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
     that the owner has no peers."""
     if owner == NO_NETWORK:
         return ValueError(
-            f"{path} has a dict that was created without an address, so it can't be opened as {address}. To make it "
-            f"the first node of a cluster, close it and run: replidict recover {path} --address {address}. Then open "
-            f"it with that address and without peers=, and start each other node with join={address}"
+            f"{path} belongs to the node {owner}, not to {address}: its dict was created without an address. To make "
+            "it the first node of a cluster, run the following command. Then open it with that address and without "
+            f"peers=, and start each other node with join={address}. The command is: replidict recover {path} "
+            f"--address {address}"
         )
     text = (
         f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "

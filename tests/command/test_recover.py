@@ -148,9 +148,9 @@ def test_it_shows_the_disks_and_asks(disks: list[Path], addresses: list[str]) ->
     head, first, second, *_ = done.output.splitlines()
     assert head.split() == ["DATA", "NODE", "LAST", "TERM", "LAST", "INDEX", "WRITTEN", "VOTERS"]
     assert re.match(
-        rf"{disks[1]} +{addresses[1]} +2 +3 +\d+ seconds ago +{' '.join(sorted(addresses))} +furthest", first
+        rf"{disks[1]} +{addresses[1]} +2 +3 +\d+ seconds? ago +{' '.join(sorted(addresses))} +furthest", first
     )
-    assert re.match(rf"{disks[2]} +{addresses[2]} +1 +2 +\d+ seconds ago +{' '.join(sorted(addresses))}$", second)
+    assert re.match(rf"{disks[2]} +{addresses[2]} +1 +2 +\d+ seconds? ago +{' '.join(sorted(addresses))}$", second)
     assert f"Missing here: 1 of 3 voters, {addresses[0]}" in done.output and "none is lost" in done.output
     assert re.search(r"not known to be committed, which will be: [1-9]", done.output)
     assert "Continue with" in done.output

@@ -131,7 +131,7 @@ def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
     """Opened with an address, its error names the command, and what the other nodes need."""
     own, peer = free_addresses(2)
     ReplicatedDict(tmp_path).close()
-    with pytest.raises(ValueError, match=f"replidict recover .* --address {own}.*without peers=.*join={own}"):
+    with pytest.raises(ValueError, match=f"without peers=.*join={own}.*replidict recover .* --address {own}$"):
         ReplicatedDict(tmp_path, address=own, peers=[peer])
 
 

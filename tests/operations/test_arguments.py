@@ -19,7 +19,7 @@ from replidict.protocol.client_messages import GetStatusRequest
 from replidict.security import security_for
 from replidict.storage.directory import Directory, founded_by
 from replidict.transport import sockets
-from tests.support.clusters import free_addresses
+from tests.support.clusters import cluster, free_addresses
 
 FILE = "replidict.db"
 
@@ -253,11 +253,11 @@ def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path
 
 
 def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """`peers=` is only used to found a cluster. If it differs later, that is logged and the stored members are used."""
-    address, *peers = free_addresses(3)
-    for peer in peers:
-        with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[peer]) as d:
-            assert d.status().peers == (peers[0],)
+    """Once a cluster is founded, another `peers=` is only logged, and the stored members are used."""
+    with cluster(tmp_path, 2) as nodes:
+        before = nodes[0].status()
+    with ReplicatedDict[Any, Any](tmp_path / "n0", address=before.address, peers=free_addresses(1)) as d:
+        assert d.status().peers == before.peers
     assert "peers= differ" in caplog.text
 
 

@@ -299,7 +299,7 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
     other = start(old, addresses, voter_count=2)
     wait_until(lambda: other.status().role == "removed", "it has stopped")
     wait_until(lambda: f"from which {survivor} was recovered" in caplog.text, "its refusal is logged")
-    assert "Decide which one to keep" not in caplog.text and "peers= of both" not in caplog.text
+    assert "Decide which one to keep" not in caplog.text and "address= and peers=" not in caplog.text
 
 
 def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
