@@ -764,6 +764,7 @@ def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogC
         told.put((error, threading.current_thread()))
 
     d.on_stop(Mock(side_effect=ZeroDivisionError))
+    d.on_stop(lambda error: sys.exit(1))
     d.on_stop(reopen)
     failing = StorageError("the disk is gone")
     with pytest.raises(StorageError):
@@ -774,6 +775,7 @@ def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogC
     assert told.get(timeout=30) is failing
     assert told.empty()
     assert [record for record in caplog.records if "on_stop" in record.getMessage() and record.exc_info]
+    assert "called sys.exit()" in caplog.text
 
 
 def test_on_stop_is_not_called_by_close(open_dict: Opener) -> None:
