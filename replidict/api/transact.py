@@ -85,12 +85,25 @@ class Body:
             self._outer_notice(copy, prepared)
         if copy is not self.state.copy or prepared is NOTHING or self.state.over:
             return
-        keys, prefixes = _changed_by(prepared.operation)
-        if keys or prefixes:
+        writes, prefixes = _parts_of(prepared.operation)
+        if prefixes or any(write.named_keys() for write in writes):
             self._bypassed = True
         if self._reads.has_read:
-            self.slips += tuple(filter(self._reads.depends_on, map(decode_key, keys)))
+            for write in writes:
+                self.slips += tuple(key for key in map(decode_key, write.named_keys()) if self._is_slip(write, key))
             self.slips += tuple(f"{prefix}*" for prefix in prefixes if self._reads.depends_on_prefix(prefix))
+
+    def _is_slip(self, write: cmd.Operation | cmd.Write, key: Hashable) -> bool:
+        """Whether a write to this key changes what the body has read. In doubt, it does."""
+        if isinstance(write, cmd.Expiring):
+            return self._is_slip(write.operation, key)
+        if isinstance(write, cmd.Expire) or not self._reads.depends_on(key):  # a new ttl leaves the revision as it is
+            return False
+        if isinstance(write, cmd.Add | cmd.SetDefault):
+            return self._reads.is_present(key) is not True
+        if isinstance(write, cmd.Delete | cmd.Pop | cmd.Take):
+            return self._reads.is_present(key) is not False
+        return True
 
     @property
     def slip(self) -> str:
@@ -165,13 +178,13 @@ def _is_changed(error: BaseException) -> bool:
     return isinstance(error, Changed) or (isinstance(error, BaseExceptionGroup) and error.split(Changed)[1] is None)
 
 
-def _changed_by(operation: cmd.Operation) -> tuple[Sequence[bytes], list[str]]:
-    """Return the encoded keys and the prefixes that an operation may change."""
+def _parts_of(operation: cmd.Operation) -> tuple[Sequence[cmd.Operation | cmd.Write], list[str]]:
+    """Return the single writes of an operation, and the prefixes under which it may change any key."""
     if isinstance(operation, cmd.Fenced):
-        return _changed_by(operation.operation)
+        return _parts_of(operation.operation)
     if isinstance(operation, cmd.Transact):
-        return [key for write in operation.writes for key in write.named_keys()], []
-    return operation.named_keys(), cmd.names_touched(operation, "prefix")
+        return operation.writes, []
+    return [operation], cmd.names_touched(operation, "prefix")
 
 
 class Attempts:
@@ -258,6 +271,7 @@ class Attempts:
         elif not (yield from turns.take()):
             self._takes_turns = False
             turns.leave()
+            self._turns = None
 
     def _own_turns(self) -> Turns | None:
         """Return the call's locks, or None if it runs without any. A nested call might wait for the outer one."""

@@ -7,6 +7,8 @@ Rules:
    those are compared that the watch history names, so that other writes don't cause them all to be compared again.
 3. If one has changed, the transaction is outdated, and can't write any more. It can still read whatever has stayed
    the same since `revision`, so a transaction that only reads may yet succeed. Any other read raises `Changed`.
+4. Expired keys are hidden before they are removed, and come back if a new leader keeps them. Neither the revisions nor
+   the history show that, so keys that are hidden now, or were at `revision`, always count as written.
 """
 
 from __future__ import annotations
@@ -91,6 +93,14 @@ class ReadSet:
         overlaps = any(each.prefix.startswith(prefix) or prefix.startswith(each.prefix) for each in self.ranges)
         return overlaps or bool(KeyRange(prefix).among(self._seen))
 
+    def is_present(self, key: Hashable) -> bool | None:
+        """Whether a key exists, or None if only the node could tell. This doesn't count as a read."""
+        if (seen := self._seen.get(key)) is not None:
+            return not isinstance(seen, bytes)
+        if self._keyspace.query_for(key) is not None:
+            return None
+        return self._machine.find(key) is not None
+
     def stale(self) -> bool:
         """Whether others have changed anything that the transaction has read, as far as this copy knows."""
         if self.changed is None:
@@ -110,7 +120,7 @@ class ReadSet:
         """Return the item of a key, or None."""
         if self._copies and (copy := self.copy_with(key if isinstance(key, str) else "")) is not None:
             return copy.get(key)
-        if type(key) is str:
+        if type(key) is str and type(self._readable) is not Hiding:
             item = self._machine.find(key)
             if item is not None and item.revision <= self.revision and self._seen.setdefault(key, item) is item:
                 return item  # rule 1
@@ -129,15 +139,22 @@ class ReadSet:
         """Look up a key that the transaction has not read before."""
         machine = self._machine
         item = machine.find(key)
-        if (item is not None and item.revision <= self.revision) or self._is_at_rest():
+        if self._is_older(key, item) or self._is_at_rest():
             return item
         if self._outdated is None:
             item = self._advance_with(lambda: machine.find(key))
-        if self._outdated is None or (item is not None and item.revision <= self.revision):
+        if self._outdated is None or self._is_older(key, item):
             return item
         if item is not None or (removed := self._removals()) is None or canonical_key_of(key) in removed:
             self._abort()
         return None
+
+    def _is_older(self, key: Hashable, item: Item | None) -> bool:
+        """Whether an item that was just found was already there at `revision` (rules 1 and 4)."""
+        if item is None or item.revision > self.revision:
+            return False
+        hidden = _hidden_in(self._readable)
+        return not hidden or canonical_key_of(key) not in hidden
 
     def deadline(self, key: Hashable, item: Item) -> int | None:
         """Return the time on the cluster's clock at which an item that was read expires, or None if it is permanent."""
@@ -219,6 +236,7 @@ class ReadSet:
             return self._page_of_range(prefix, after, limit, reverse)
         self._widen()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
+        readable = self._machine.readable
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
         same = revision == self.revision and self._machine.readable is self._readable
         if not same and self.whole:
@@ -226,6 +244,7 @@ class ReadSet:
         if not same and self._seen:
             return self._page_of_copy(after, reverse)  # a copy can be compared, however busy the dict is
         self.revision = revision
+        self._readable = readable
         self.whole = True
         return found
 
@@ -249,13 +268,14 @@ class ReadSet:
             self.revision = revision
             self._readable = readable
         else:
-            self._confirm_range(keys)
+            self._confirm_range(keys, revision if limit is None else None)
         if not is_storable(keys):
             self._widen()
         return found
 
-    def _confirm_range(self, keys: KeyRange) -> None:
-        """Raise `Changed` unless the range that was just read fits the earlier reads."""
+    def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
+        """Raise `Changed` unless the range that was just read fits the earlier reads. `revision` is the one at which it
+        was read, if a node would report that exactly."""
         self._advance()
         if self._outdated is not None:
             _, newest = self.ranges[keys]
@@ -365,18 +385,24 @@ class ReadSet:
             self._removed = set()
             self._removed_until = self.revision
         self._removed.update(self._hidden())
-        changes = None if self._history is None else self._history.changes_after(self._removed_until)
+        if self._history is None:
+            return None
+        complete_until = self._history.newest  # of a later revision, the history may have only some changes so far
+        changes = self._history.changes_after(self._removed_until)
         if changes is None:
             return None
         self._removed.update(place_of(each) for each in changes if each.value is None)
-        if changes:
-            self._removed_until = changes[-1].revision
+        self._removed_until = max(self._removed_until, complete_until)
         return self._removed
 
     def _hidden(self) -> Iterable[Hashable]:
-        """Return the places of the keys that have expired, but are not in the history yet."""
-        readable = self._machine.readable
-        return readable.hidden if type(readable) is Hiding else ()
+        """Return the places of the keys that are hidden now, or were at `revision` (rule 4)."""
+        return itertools.chain(_hidden_in(self._machine.readable), _hidden_in(self._readable))
+
+
+def _hidden_in(readable: object) -> Collection[Hashable]:
+    """Return the places of the expired keys that a `KeyMap.readable` hides."""
+    return readable.hidden if type(readable) is Hiding else ()
 
 
 def _ranges_with(places: Collection[Hashable], ranges: Collection[KeyRange]) -> Sequence[KeyRange]:

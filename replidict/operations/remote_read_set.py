@@ -108,10 +108,11 @@ class RemoteReadSet(ReadSet):
     @override
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         self._has_caught_up = True
-        if not self._needs_node:
+        if self._needs_node and not self.stale():
+            answer = yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)
+            self._note(answer)
+        else:  # even if this run is stale, the next one relies on the barrier
             yield from super().catch_up(waiter, seconds)
-        elif not self.stale():
-            self._note((yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)))
 
     @override
     def find(self, key: Hashable) -> Item | None:
@@ -180,10 +181,10 @@ class RemoteReadSet(ReadSet):
             self._confirmed()
 
     @override
-    def _confirm_range(self, keys: KeyRange) -> None:
+    def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
         if not self._needs_node:
-            super()._confirm_range(keys)
-        else:
+            super()._confirm_range(keys, revision)
+        elif revision != self.revision or not self._is_at_rest():
             self._confirmed()
 
     def _confirmed(self) -> Answer:

@@ -10,8 +10,8 @@ Rules:
    turn of the first call when the line holds the lock.
 2. A call stays in its lines until it ends, or until its deadline. Then the node's thread removes it, even if its body
    hangs. Nobody else does.
-3. A call waits for at most half of its remaining time, and then runs without locks. It takes its locks in the order of
-   their names, to avoid deadlocks.
+3. A call waits for at most half of its remaining time, and then runs without locks. To avoid deadlocks, it takes its
+   locks in the order of their names, and stands in no later line while it waits.
 4. A line releases its lock when it is empty, or after `ROUNDS` turns for each call that was waiting. It does so just
    before the last writes are sent. Both are usually in the same batch, so the next holder already sees these writes.
 
@@ -69,11 +69,12 @@ class Line:
         self._waiters.append(waiter)
 
     def leave(self, waiter: Waiter) -> None:
-        """Remove a call, and wake the first of the others. If there are none, release the lock."""
-        with suppress(ValueError):  # the call was interrupted before it had joined
+        """Remove a call, and wake the first of the others. If there are none, release the lock. Idempotent."""
+        with suppress(ValueError):
             self._waiters.remove(waiter)
         if not self._waiters:
-            self._locks.lines.pop(self._name, None)
+            if self._locks.lines.get(self._name) is self:
+                self._locks.lines.pop(self._name, None)
             self._release()
         self._wake_first()
 
@@ -106,6 +107,7 @@ class Line:
         spec = LockSpec(self._name, LOCK_TTL, False, EXCLUSIVE, "")
         request = self._locks.request(spec, self._wake_first)
         request.internal = True
+        self._release()  # if this thread has stalled past its deadline, the next call may have asked meanwhile
         self._request = request
         self._turns = 0
         self._locks.ask(request, spec, wait=True)
@@ -163,8 +165,6 @@ class Turns:
         """Wait until it is this call's turn at all `wanted` locks. Returns False if it gives up (rule 3)."""
         now = self._copy.clock()
         until = now + (self._deadline - now) / 2
-        if self.wanted != self._lines.keys():
-            self.leave()
         self._copy.locks.checks[self._leave_if_late] = None
         try:
             for name in sorted(self.wanted):
@@ -184,8 +184,15 @@ class Turns:
         while (left := until - self._copy.clock()) > 0:
             if line.begin_turn(self._waiter):
                 return True
+            self._leave_lines_after(name)
             yield left
         return False
+
+    def _leave_lines_after(self, name: str) -> None:
+        """Leave the lines with later names, in which the call has stood since its previous turn (rule 3)."""
+        for later in [each for each in self._lines if each > name]:
+            self._lines[later].leave(self._waiter)
+            del self._lines[later]
 
     def before_writes(self) -> None:
         """Call this just before the writes are sent (rule 4)."""
@@ -193,10 +200,13 @@ class Turns:
             line.before_writes()
 
     def leave(self) -> None:
-        """Leave all lines. Any thread may call this."""
-        for name, line in self._lines.copy().items():
+        """Leave all lines. Any thread may call this.
+
+        The lines are not forgotten. After the node's thread has removed the call, the call's own thread may still join
+        a line or request its lock, and its own `leave` must undo that.
+        """
+        for line in self._lines.copy().values():
             line.leave(self._waiter)
-            self._lines.pop(name, None)
         self._copy.locks.checks.pop(self._leave_if_late, None)
 
     def _leave_if_late(self) -> None:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import pytest
 
-from replidict import Options, ReplicatedDict, TransactionConflict
-from replidict.machine.key_map import KeyMap
+from replidict import Options, ReadTimeout, ReplicatedDict, TransactionConflict
+from replidict.api.transact import Attempts
+from replidict.machine.key_map import Hiding, KeyMap
 from replidict.operations.keyspace import Keyspace
-from tests.support.clusters import emptied
+from replidict.operations.read_set import FEW_KEYS
+from replidict.operations.remote_read_set import RemoteReadSet
+from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, wait_until
 from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of
 
@@ -88,3 +92,91 @@ def test_all_reads_are_from_one_state(tmp_path, history):
                 t["run"] = run
             fitting = [state for state in states if all(look(state, what) == found for what, found in seen)]
             assert fitting and (d.get("run") != run or fitting[-1] is states[-1])
+
+
+def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp_path):
+    """The next run reads from a node that may lag behind, so a majority must have confirmed that node."""
+    with (
+        cluster(tmp_path, 2, options=QUICK, timeout=60) as (node, other),
+        opener_for(node, tmp_path / "n0", "connected-none", timeout=60)() as d,
+    ):
+        d.update(a=1, b=2)
+
+        def body(t):
+            if t["a"] == 1:
+                meanwhile(d.set, "a", 0)
+                other.close()
+                wait_until(lambda: node.status().leader is None, "the majority is lost")
+            return t["b"]
+
+        with mock.patch.object(Attempts, "seconds", return_value=0.05), pytest.raises(ReadTimeout):
+            d.transact(body)
+
+
+@pytest.mark.parametrize("read", [lambda t: t.get("e/2"), lambda t: t.scan("e/")], ids=["key", "scan"])
+@pytest.mark.parametrize("earlier", [0, 2 * FEW_KEYS])
+def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earlier):
+    """Keys are hidden before their `Tick` is committed. If a new leader lacks it, they return without any history."""
+    d = replidict_dict
+    d.update({"e/1": 1, "e/2": 2})
+    machine = copy_of(d).machine
+    machine.readable = Hiding(machine.items, ["e/1", "e/2"])
+    with pytest.raises(TransactionConflict, match="'e/1' changed"), d.transaction() as t:
+        assert not any(map(t.get, [*range(earlier), "e/1"]))
+        machine.readable = machine.items
+        read(t)
+
+
+def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(replidict_dict):
+    """The node's thread adds the pieces of a revision one by one."""
+    d = replidict_dict
+    d.update(a=1, b=2, c=3)
+    history = copy_of(d).history
+    changes_after = history.changes_after
+
+    def while_it_adds_pieces(revision):
+        d.delete_many(["b", "c"])
+        return changes_after(revision)[:-1]
+
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        assert t["a"] == 1
+        meanwhile(d.set, "a", 0)
+        with mock.patch.object(history, "changes_after", partial(meanwhile, while_it_adds_pieces)):
+            assert "absent" not in t
+        t.get("c")
+
+
+def test_scans_of_an_idle_dict_do_not_send_the_earlier_reads_to_the_node(tmp_path):
+    with (
+        alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d,
+        mock.patch.object(RemoteReadSet, "_expected", autospec=True, side_effect=RemoteReadSet._expected) as sent,
+        d.transaction() as t,
+    ):
+        assert not any(t.scan(f"{number}/") for number in range(10))
+    assert not sent.called
+
+
+HARMLESS = {
+    "setdefault": lambda d: d.setdefault("a", 0),
+    "add": lambda d: d.add("a", 0, ttl=3600),
+    "expire": lambda d: d.expire("a", 3600),
+    "pop": lambda d: d.pop("absent", None),
+    "delete_many": lambda d: d.delete_many(["absent"]),
+}
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_module):
+    """Others cause the conflicts here, so the call must go on."""
+    d = emptied(dict_of_module)
+
+    def body(t, write):
+        t["b"] = t["a"], t.get("absent")
+        write(d)
+        if t["a"] < 2:
+            meanwhile(d.increment, "a")
+
+    for write in HARMLESS.values():
+        d["a"] = 0
+        d.transact(body, write)
+        assert d["b"] == (2, None)
