@@ -14,6 +14,7 @@ import logging
 import os
 import queue
 import socket
+import sys
 import threading
 import time
 import traceback
