@@ -99,7 +99,7 @@ STUCK_POLL = 0.25
 """How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
 
 PATIENCE = 3.0
-"""For how many seconds after opening the first reads wait for a leader, or for `PATIENCE_ELECTIONS` if that is longer.
+"""For how many seconds after loading the first reads wait for a leader, or for `PATIENCE_ELECTIONS` if that is longer.
 Refused connections don't shorten this, because in a cold start some node is always the first."""
 
 PATIENCE_ELECTIONS = 6
@@ -178,7 +178,8 @@ class DictCopy(ABC):
         """Whether the copy may be read. False during the waits of rules 1 and 2."""
         self.is_unconfirmed = False
         """Whether readers wait only for a leader's confirmation (rule 2), so that the copy could fall back."""
-        self._patient_until = consensus.clock() + max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
+        self._patience = max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
+        self._patient_until = consensus.clock() + self._patience
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -523,7 +524,9 @@ class DictCopy(ABC):
         if is_confirmed:
             self.show_copy()
             return
-        self.is_unconfirmed = True
+        if not self.is_unconfirmed:  # however long loading took, the node now needs time to find a leader
+            self._patient_until = self.consensus.clock() + self._patience
+            self.is_unconfirmed = True
         if self.consensus.clock() >= self.fallback_due():
             self.fall_back()
 

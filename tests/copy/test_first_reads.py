@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from replidict import ReadTimeout, aio
+from replidict import Options, ReadTimeout, aio
 from replidict.copy import dict_copy
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import clock
@@ -23,6 +23,7 @@ from tests.support.clusters import (
     open_member,
     opener_for,
     set_timeout,
+    standing_still,
     wait_for_leader,
     wait_until,
 )
@@ -98,6 +99,21 @@ def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeyp
         assert d.get("a", timeout=3600) == d["a"] == 1
         assert clock() >= began + 6 * QUICK.election_timeout
     assert fallbacks(caplog) == 1
+
+
+def test_a_slow_start_does_not_use_up_the_wait(tmp_path, stopped, monkeypatch):
+    """The node of an attached process may load its data for longer than that, and only then look for a leader."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    options = Options(heartbeat=0.01, election_timeout=0.05)
+    seconds = 6 * options.election_timeout
+    with member(tmp_path, stopped, 0) as node:
+        attach = opener_for(node, tmp_path / "n0", "attached", options=options, timeout=60)
+        with attach() as d:
+            with standing_still(node):
+                over = clock() + seconds
+                wait_until(lambda: clock() > over, "the wait would be over")
+            assert d["a"] == 1
+            assert clock() >= over + seconds
 
 
 READS = {
