@@ -1417,7 +1417,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             linearizable: Whether the snapshot must include every write that completed on any node before this call.
             writeback: What becomes of a value that the body changes in place, as in `t[key]["n"] += 1`. With True, a
                 key always gives the same object, which is stored if it has changed, or if its codec or type can't
-                tell. It keeps its ttl and lease. A view with another `type` gets a new object. With False, reads return
+                tell. It keeps its ttl and lease. A view with another `type` gets its own one. With False, reads return
                 copies. By default they do too, but a lost change gets a `LostChangeWarning` before the commit.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for the writes at the end of the block, or None for the dict's timeout. With

@@ -262,7 +262,7 @@ class TransactionState:
         is_full = copy.prefixes is None
         self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
         self.writes = OwnWrites()
-        self.values = tracker_for(writeback, keyspace.warned)
+        self.values = tracker_for(writeback, keyspace.warned, self.writes)
         """Keeps track of the mutable values that the body has read, or is None."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
@@ -296,7 +296,7 @@ class TransactionState:
     def finish_body(self) -> None:
         """Store the values that the body has changed in place, or warn of them. Call this when it has returned."""
         if self.values is not None:
-            self.values.finish(self.writes)
+            self.values.finish()
 
     def end(self) -> None:
         """Record that the transaction has committed or failed."""

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from itertools import chain
 from typing import Any, NamedTuple
 
-from replidict.errors import EncodingError, LostChangeWarning, brief
+from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, brief
 from replidict.operations.arguments import Warned, at_key, program_frame, warn_caller
 from replidict.operations.lost_changes import IMMUTABLE, advice, is_checked, warn_if_changed
 from replidict.operations.value_codec import ValueCodec
 
 
-def tracker_for(writeback: bool | None, warned: Warned) -> Writeback | Copies | None:
+def tracker_for(writeback: bool | None, warned: Warned, writes: Mapping[Hashable, Any]) -> Writeback | Copies | None:
     """Return what keeps track of a body's values, if anything has to. Raises `ValueError` if `writeback` is invalid."""
     if writeback is None:
-        return Copies(warned) if warned.reads_to_check > 0 else None
+        return Copies(warned, writes) if warned.reads_to_check > 0 else None
     if not isinstance(writeback, bool):
         raise ValueError(f"writeback={brief(writeback)}: must be True or False")
-    return Writeback() if writeback else None
+    return Writeback(writes) if writeback else None
 
 
 class ValueSource(NamedTuple):
@@ -40,20 +42,37 @@ class ValueSource(NamedTuple):
         return self.codec.decode(self.key, self.data)
 
 
-class Writeback:
-    """For `writeback=True`: keeps one object for each key, and stores it at the end if it has changed."""
+@dataclass
+class _Object:
+    """A value that the body has got. `source.data` is what it was when it was read, or was last stored."""
 
-    def __init__(self) -> None:
-        self._objects: dict[Hashable, tuple[ValueSource, Any]] = {}
+    source: ValueSource
+    value: Any
+
+
+class Writeback:
+    """For `writeback=True`: keeps the objects of each key, and stores them at the end if they have changed.
+
+    A key has several objects only if it is read through views with different types. Once the change to one of them is
+    stored, the others are outdated. Changing an outdated object is an error, because it would undo that change.
+    """
+
+    def __init__(self, writes: Mapping[Hashable, Any]) -> None:
+        self._writes = writes
+        self._objects: dict[Hashable, list[_Object]] = {}
 
     def read(self, source: ValueSource) -> Any:
-        """Return the object of a key. A view with another type gets a new one, with the changes so far."""
-        if (kept := self._objects.get(source.full_key)) is not None:
-            first, value = kept
-            if first.codec.has_type_of(source.codec):
-                return value
-            if first.codec.has_changed(first.data, value) is not False:
-                source = source._replace(data=first.store(first.key, value))
+        """Return the object of a key. A view with another type gets its own, with the changes so far."""
+        objects = self._objects.get(source.full_key, [])
+        if not all(each.source.codec.has_type_of(source.codec) for each in objects):
+            self._store_changes(source.full_key)
+        data = _present_data(source, self._writes)
+        if data is None:  # a loop over `items` may read a deleted key
+            return source.decode()
+        for each in objects:
+            if each.source.data == data and each.source.codec.has_type_of(source.codec):
+                return each.value
+        source = source._replace(data=data)
         value = source.decode()
         self._keep(source, value)
         return value
@@ -66,7 +85,7 @@ class Writeback:
 
     def _keep(self, source: ValueSource, value: Any) -> None:
         if type(value) not in IMMUTABLE:
-            self._objects[source.full_key] = source, value
+            self._objects.setdefault(source.full_key, []).append(_Object(source, value))
 
     def deleted(self, full_key: Hashable) -> None:
         """The body has deleted a key."""
@@ -75,24 +94,55 @@ class Writeback:
     def enqueued(self, value: Any) -> None:
         """The body has put a value into a queue or a stream. Later changes to it are not stored."""
 
-    def finish(self, writes: Mapping[Hashable, Any]) -> None:
+    def finish(self) -> None:
         """Store the objects that have changed, or may have. Raises `EncodingError` if one can't be stored."""
-        for source, value in [*self._objects.values()]:
-            own = writes.get(source.full_key)
-            is_current = own is None or own.value == source.data  # a loop over `items` may read a deleted key
-            if is_current and source.codec.has_changed(source.data, value) is not False:
-                try:
-                    source.store(source.key, value)
-                except EncodingError as error:
-                    raise at_key(source.key, error) from error
+        for full_key in [*self._objects]:
+            self._store_changes(full_key)
+
+    def _store_changes(self, full_key: Hashable) -> None:
+        objects = self._objects[full_key]
+        in_doubt = []
+        for each in objects:
+            has_changed = each.source.codec.has_changed(each.source.data, each.value)
+            if has_changed is None:
+                in_doubt.append(each)
+            elif has_changed and self._is_outdated(each):
+                raise ReplidictError(
+                    f"the value of {brief(full_key)} was changed through views with different types, so one change "
+                    "would undo the other: use one view, or read the key again before each change. Nothing was written"
+                )
+            elif has_changed:
+                self._store(each)
+        for each in in_doubt:
+            if not self._is_outdated(each):
+                self._store(each)
+        self._objects[full_key] = objects  # `stored` has replaced them
+
+    def _is_outdated(self, kept: _Object) -> bool:
+        return kept.source.data != _present_data(kept.source, self._writes)
+
+    def _store(self, kept: _Object) -> None:
+        source = kept.source
+        try:
+            data = source.store(source.key, kept.value)
+        except EncodingError as error:
+            raise at_key(source.key, error) from error
+        kept.source = source._replace(data=data)
+
+
+def _present_data(source: ValueSource, writes: Mapping[Hashable, Any]) -> bytes | None:
+    """Return the encoded value of a key after the transaction's writes so far, or None if they have deleted it."""
+    own = writes.get(source.full_key)
+    return source.data if own is None else own.value
 
 
 class Copies:
     """By default: returns copies, and warns at the end of one that was changed and then dropped."""
 
-    def __init__(self, warned: Warned) -> None:
+    def __init__(self, warned: Warned, writes: Mapping[Hashable, Any]) -> None:
         self._warned = warned
-        self._copies: list[tuple[ValueSource, list[Any]]] = []  # each in a list of its own, for `_is_kept`
+        self._writes = writes
+        self._copies: dict[Hashable, list[_Object]] = {}  # those that were read since their key was last written
         self._stored: list[Any] = []  # what these values refer to counts as kept
 
     def read(self, source: ValueSource) -> Any:
@@ -101,39 +151,45 @@ class Copies:
         if self._warned.reads_to_check <= 0 or not is_checked(self._warned, value):
             return value
         if not warn_if_changed(self._warned, source.key, value, "t"):
-            self._copies.append((source, [value]))
+            self._copies.setdefault(source.full_key, []).append(_Object(source, value))
         return value
 
     def stored(self, source: ValueSource, value: Any) -> None:
         """The body has assigned a value."""
+        self.deleted(source.full_key)
         self.enqueued(value)
 
     def deleted(self, full_key: Hashable) -> None:
         """The body has deleted a key."""
+        self._copies.pop(full_key, None)
 
     def enqueued(self, value: Any) -> None:
         """The body has put a value into a queue or a stream."""
         if self._copies:
             self._stored.append(value)
 
-    def finish(self, writes: Mapping[Hashable, Any]) -> None:
+    def finish(self) -> None:
         """Warn of the first copy whose change is lost."""
-        for source, holder in self._copies:
-            if source.full_key in writes:
+        for copy in chain.from_iterable(self._copies.values()):
+            source = copy.source
+            if source.data != _present_data(source, self._writes):  # a loop over `items` has read a replaced value
                 continue
-            if source.codec.has_changed(source.data, holder[0]) and not _is_kept(holder):
-                text = f"this transaction has changed a copy of the value of {brief(source.key)}, so the change is lost"
-                warn_caller(f"{text}. {advice(source.key, 't')}", LostChangeWarning)
+            if source.codec.has_changed(source.data, copy.value) and not _is_kept(copy):
+                warn_caller(
+                    f"this transaction has changed a copy of the value of {brief(source.key)}, so the change is lost. "
+                    f"{advice(source.key, 't')}. If you mean to change only the copy, give it writeback=False",
+                    LostChangeWarning,
+                )
                 return
 
 
-def _is_kept(holder: list[Any]) -> bool:
-    """Whether the value in this list was returned or stored elsewhere. The variables of the function that has the
-    transaction's `with` block don't count."""
-    others = _references(holder) - _references([object()])
+def _is_kept(copy: _Object) -> bool:
+    """Whether a value was returned or stored elsewhere. The variables of the function that has the transaction's
+    `with` block don't count."""
+    others = _references(copy) - _references(_Object(copy.source, object()))
     variables = program_frame().f_locals.values() if others else ()
-    return others > sum(each is holder[0] for each in variables)
+    return others > sum(each is copy.value for each in variables)
 
 
-def _references(holder: list[Any]) -> int:
-    return sys.getrefcount(holder[0])
+def _references(copy: _Object) -> int:
+    return sys.getrefcount(copy.value)

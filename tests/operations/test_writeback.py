@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from replidict import EncodingError, LostChangeWarning, ReplicatedDict
+from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
 from tests.support.clusters import QUICK
 from tests.support.internals import copy_of
 
@@ -112,6 +112,17 @@ def test_a_loop_over_the_values_is_checked(d):
     assert [each.filename for each in caught] == [__file__]
 
 
+def test_an_assignment_before_the_read_stores_no_change(d):
+    """`setdefault` makes one. The warning also says what to do if the change is meant for the copy."""
+
+    def add(t):
+        names = t.setdefault("names", [])
+        names.append("ann")
+
+    with pytest.warns(LostChangeWarning, match=r"'names'.*writeback=False"):
+        d.transact(add)
+
+
 def test_every_read_gives_the_same_object(d):
     """So does a read of what the body has assigned."""
     d["a/list"] = []
@@ -157,6 +168,16 @@ def test_a_deleted_key_stays_deleted(d):
     assert d.snapshot() == {"ann": {"balance": 50, "seen": True}, "takings": 0}
 
 
+def test_a_loop_does_not_bring_back_a_replaced_value(d):
+    """It goes over the values from before the assignment."""
+    d["bob"] = {}
+    with d.transaction(writeback=True) as t:
+        for value in t.values():
+            if value == {"balance": 50}:
+                t["bob"] = None
+        assert t["bob"] is None
+
+
 def test_a_retry_begins_with_new_objects(d):
     """The change of the attempt that had a conflict is not repeated."""
     conflicts = [d.submit]
@@ -198,6 +219,25 @@ def test_typed_views(d):
         t.sub("a/", type=Account)["ann"].balance -= 10
         t["a/ann"]["balance"] -= 10
     assert accounts["ann"].balance == 20
+
+
+def test_a_read_with_another_type_loses_no_change(d):
+    """If the objects of both types are changed, one would overwrite the other, so the transaction fails."""
+    accounts = d.sub("a/", type=Account)
+    accounts["ann"] = Account(50)
+
+    def withdraw(t, also_without_type):
+        account = t.sub(accounts)["ann"]
+        fields = t["a/ann"]
+        account.balance -= 10
+        if also_without_type:
+            fields["balance"] -= 5
+
+    d.transact(withdraw, False, writeback=True)
+    assert accounts["ann"].balance == 40
+    with pytest.raises(ReplidictError, match=r"'a/ann'.*different types"):
+        d.transact(withdraw, True, writeback=True)
+    assert accounts["ann"].balance == 40
 
 
 class Plain:
