@@ -258,8 +258,9 @@ def recover(
 ) -> None:
     """Start a new cluster after losing the majority.
 
-    Use this only if most nodes are gone for good. Writes that only they had are lost. If the cluster's archive
-    has some of those, this command refuses, and tells you how to restore the archive instead.
+    Use this to give a single dict an address, or if most nodes are gone for good. Writes that only they had are
+    lost. If the cluster's archive has some of those, this command refuses, and tells you how to restore the archive
+    instead.
 
     Stop all surviving nodes first. DATA is the directory of the survivor with the most complete log, and
     becomes the only member of the new cluster. OTHER_DATA are the directories of all other survivors, which
@@ -267,8 +268,6 @@ def recover(
 
     Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
     it and stops it.
-
-    With --address, this also lets a single dict that has no address become the first node of a cluster.
     """
     at = None if address is None else member_of(address)
     with survivors(data, others) as found:
