@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from replidict import (
     ClosedError,
     EncodingError,
+    LostChangeWarning,
     NotCommitted,
     Options,
     ReadTimeout,
@@ -423,7 +424,8 @@ def test_values_are_copies(d: Dict) -> None:
     """Changing an object that was read or written in a transaction does not change the value in the dict."""
     d["list"] = [1]
     with d.transaction() as t:
-        t["list"].append(2)
+        with pytest.warns(LostChangeWarning):
+            t["list"].append(2)
         mine = [5]
         t["mine"] = mine
         mine.append(6)

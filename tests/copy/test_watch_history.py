@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict.copy.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest, _place_of
+from replidict.copy.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest, place_of
 from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
@@ -308,7 +308,7 @@ def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
     interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
     readers = [Reader(world, each, 100) for each in (*interests, Interest(key=frozenset(("b",))))]
     assert not any(reader.read() for reader in readers)
-    with mock.patch("replidict.copy.watch_history._place_of", wraps=_place_of) as looked_at:
+    with mock.patch("replidict.copy.watch_history.place_of", wraps=place_of) as looked_at:
         world.batch([cmd.DeletePrefix("a/")])
     assert [reader.woken for reader in readers] == [True, True, False, True, False] and looked_at.call_count == 3
 

@@ -303,7 +303,7 @@ MOVES = {
 def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
     """A new record is not, nor one whose unknown field has changed since it was read."""
     d._core.keyspace.warned.clear()
-    d = d.sub(move)
+    d = d.sub(f"{move}/")
     d.update({"v/k": line("tea", color="red"), "v/other": B})
     view = d.sub("v/", type=Line, keep_unknown=True)
     read = view["k"]
