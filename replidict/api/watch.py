@@ -585,7 +585,11 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
             # If the data has not arrived by the deadline, `next` takes the snapshot.
             deadline = core.copy.clock() + core.timeout
             while self._reader.wants_state:
-                core.copy.await_copy()
+                try:
+                    core.copy.await_copy()
+                except ReadTimeout:
+                    if not core.copy.is_unconfirmed:
+                        raise
                 if not self._waiter.run(self._reader.wait(max(deadline - core.copy.clock(), 0.0))):
                     break
         except BaseException:

@@ -13,6 +13,7 @@ from replidict.raft import replication
 from replidict.raft.replication import Replication
 from tests.support.clusters import credentials, free_addresses, wait_until
 from tests.support.command import run
+from tests.support.internals import copy_of
 
 DATA = {"first": 1, "second": 2}
 SHORT = 0.3
@@ -64,11 +65,13 @@ def hands_out_nothing(d, backup):
 
 
 def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
-    """Plain reads don't wait, as in every release."""
+    """Nor can it be read before, because it has a leader."""
     feed.limit = feed.halfway
     d = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=SHORT)
-    wait_until(lambda: d.get("first") == 1, "it has a part of the data")
+    wait_until(lambda: d.status().keys == 1, "it has a part of the data")
     hands_out_nothing(d, tmp_path / "backup")
+    with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
+        d.get("first")
     with pytest.raises(ReplidictError, match="has not received the cluster's data"):
         ReplicatedDict.connect(feed.new, timeout=1, **credentials())
     exported = run(feed.new, "export", "--timeout", str(SHORT))
@@ -85,7 +88,7 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
     feed.limit = feed.halfway
     reopen = partial(start, "new", address=feed.new, join=feed.old, voter=False)
     with reopen(timeout=LONG) as d:
-        wait_until(lambda: d.get("first") == 1, "it has a part of the data")
+        wait_until(lambda: d.status().keys == 1, "it has a part of the data")
     assert "incomplete" in run(feed.old, "inspect", tmp_path / "new").stdout
     assert "only a part of the cluster's data" in run(feed.old, "recover", tmp_path / "new", given=b"n").stdout
     with reopen(timeout=SHORT) as d:
@@ -99,9 +102,9 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 def test_a_program_that_shares_a_new_member_waits_too(start, feed):
-    """It has a copy of its own, which is readable long before."""
+    """It has a copy of its own, which arrives long before."""
     d = start("new", address=feed.new, discover=feed.old, voter_count=1, share=True, timeout=LONG)
-    assert len(d) == 0
+    wait_until(lambda: not d.wait_ready(0) and copy_of(d).has_state, "its copy has arrived")
 
     async def first_change():
         async with d.aio.watch(snapshot=True) as watch:
@@ -116,7 +119,7 @@ def test_a_program_that_shares_a_new_member_waits_too(start, feed):
 def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
     feed.limit = feed.halfway
     node = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=LONG)
-    wait_until(lambda: node.get("first") == 1, "it has a part of the data")
+    wait_until(lambda: node.status().keys == 1, "it has a part of the data")
     let_attach(node)
 
     async def snapshot(a):
@@ -126,7 +129,7 @@ def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
         return await taken
 
     with ReplicatedDict.attach(tmp_path / "new", copy=False, timeout=LONG) as d:
-        assert d["first"] == 1 and asyncio.run(snapshot(d.aio)) == DATA
+        assert asyncio.run(snapshot(d.aio)) == DATA
 
 
 def test_a_founder_without_its_peers_can_be_read_but_not_backed_up(start, tmp_path):
