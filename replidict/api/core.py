@@ -178,6 +178,11 @@ class DictCore(Generic[K, V]):
         if self.copy.is_loading:
             self.copy.await_copy()
 
+    def await_confirmation(self, seconds: float) -> None:
+        """Wait as a first read does, for a call whose reads don't know its timeout."""
+        if self.copy.is_unconfirmed:
+            self.copy.await_copy(seconds)
+
     def wait_before_read(
         self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None
     ) -> Callable[[Waiter], Steps[None]] | None:

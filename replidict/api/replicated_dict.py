@@ -1451,6 +1451,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core.await_loaded()
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
+        core.await_confirmation(seconds)
         with Body(core, writeback, seconds=seconds) as body:
             yield body.transaction
             body.state.finish_body()
@@ -1517,6 +1518,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         core.await_loaded()
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
+            core.await_confirmation(tries.seconds())
             current = is_current(core.copy)  # whether the copy includes all writes completed before this call
             while True:
                 with Body(core, writeback, seconds=core.seconds(timeout)) as body:

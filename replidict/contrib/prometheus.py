@@ -125,6 +125,8 @@ class Collector(registry.Collector):
             self._quotas = []
 
     def _update_counts(self) -> None:
+        if self._dict._core.copy.expects_confirmation:  # a scrape must not end the wait of the program's first reads
+            return
         if copies_everything(self._dict):
             self._read_counts(0)
         elif (loop := asyncio._get_running_loop()) is None:

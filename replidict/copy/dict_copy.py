@@ -256,6 +256,11 @@ class DictCopy(ABC):
         return self.is_readable
 
     @property
+    def expects_confirmation(self) -> bool:
+        """Whether a leader may soon confirm the copy. A reader that can do without it should not make it fall back."""
+        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._patient_until)
+
+    @property
     def _expects_data(self) -> bool:
         return self.is_new and self.has_leader
 

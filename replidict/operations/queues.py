@@ -5,7 +5,7 @@ from __future__ import annotations
 from replidict.copy.calls import Prepared, why_unanswered
 from replidict.copy.queries import Find, Pairs, ReadEntries, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import NotCommitted, OutcomeUnknown, StorageError, brief
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key, encode_key
 from replidict.machine.coordination import PIECE
@@ -22,7 +22,7 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
     if prefix in copy.known_series:
         return
     if copy.prefixes is None or (yield from before_write(waiter, ReadEntries(prefix), seconds)).series is None:
-        yield from waiter.until_readable(copy.timeout)
+        yield from _until_readable(waiter, seconds)
         first = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
         adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if first.rows else first.revision), len(prefix) + 16)
         try:
@@ -34,10 +34,21 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
     copy.note_series(prefix)
 
 
+def _until_readable(waiter: Waiter, seconds: float) -> Steps[None]:
+    """Wait until a write can read the copy. It needs a leader anyway, so an unconfirmed copy doesn't fall back."""
+    copy = waiter.copy
+    if copy.is_unconfirmed:
+        try:
+            yield from waiter.read_barrier(seconds)
+        except ReadTimeout:
+            raise NotCommitted(f"nothing was done, because {why_unanswered(copy, seconds)}") from None
+    yield from waiter.until_readable(copy.timeout)
+
+
 def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds: float) -> Steps[bool]:
     """Retry or cancel a job. Returns whether there was such a job."""
     prefix = operation.prefix
-    yield from waiter.until_readable(waiter.copy.timeout)
+    yield from _until_readable(waiter, seconds)
     found = yield from before_write(waiter, Find([encode_key(key_of(prefix, operation.number))]), seconds)
     if found.rows:  # a mistyped prefix must not create a queue
         yield from adopting(waiter, prefix, True, seconds)

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from replidict import Options, ReadTimeout, aio
+from replidict import NotCommitted, Options, ReadTimeout, aio
+from replidict.contrib.prometheus import Collector
 from replidict.copy import dict_copy
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import clock
@@ -147,6 +148,26 @@ def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
                 read(("a",), linearizable=True, timeout=0.01)
         assert copy_of(d).is_unconfirmed
     assert not fallbacks(caplog)
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
+    """Their short timeouts would end the wait of the program's first read."""
+    with open_member(tmp_path, free_addresses(3), 0, options=QUICK, timeout=3600) as d:
+        assert list(Collector(d).collect())
+        for write in (d.queue("jobs/").put, d.queue("jobs/").cancel, d.stream("log/").append):
+            with pytest.raises(NotCommitted):
+                write(1, timeout=0.01)
+        assert copy_of(d).is_unconfirmed
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
+    """The dict's timeout is much longer."""
+    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, d.transaction(timeout=0.01) as t:
+        assert t["a"] == 1
+    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, pytest.raises(NotCommitted):
+        d.transact(lambda t: t.increment("a"), timeout=0.01)
 
 
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
