@@ -8,6 +8,14 @@ from replidict.node.founder_check import FounderCheck
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
 
+MISREADS_WAITING_FOR = frozenset({"0.5.0", "0.6.0", "0.7.0"})
+"""These releases take any `Status.waiting_for` to mean that the node is not a member yet."""
+
+
+def has_lost_directory(engine: Engine) -> bool:
+    """Whether the node was started with an empty directory, and a peer knows another node at its address."""
+    return engine.refused_by is not None and not engine.log.last_index
+
 
 def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[str]) -> str | None:
     """Return what a member is waiting for, or None if it has a leader that can commit. `given` are the addresses of
@@ -18,8 +26,8 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
     leader = peers.get(state.leader or "")
     if not peers or (state.is_leader and has_majority) or (leader is not None and leader.connected):
         return None
-    if engine.refused_by is not None and not engine.log.last_index:
-        return _lost_directory(engine, engine.refused_by)
+    if has_lost_directory(engine):
+        return _lost_directory(engine)
     if check is not None and (objection := check.objection()) is not None:
         return objection
     shown = state.shown()
@@ -60,7 +68,8 @@ def _difference(engine: Engine, given: Sequence[str]) -> str:
     )
 
 
-def _lost_directory(engine: Engine, witness: str) -> str:
+def _lost_directory(engine: Engine) -> str:
+    witness = engine.refused_by
     return (
         f"an operator, because it was started with an empty directory, and {witness} knows another node at its "
         f"address. If the volume of {engine.state.directory} is not mounted, mount it and restart this node. If its "

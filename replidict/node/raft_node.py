@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from threading import get_ident
@@ -30,7 +31,7 @@ from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.founder_check import FounderCheck
-from replidict.node.missing_leader import why_no_leader
+from replidict.node.missing_leader import MISREADS_WAITING_FOR, has_lost_directory, why_no_leader
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol.peer_messages import Archived
@@ -379,6 +380,12 @@ class RaftNode(DictCopy, EngineListener):
         if self.failure is not None or self.read_only is not None:
             return None
         return why_no_leader(self.engine, self.founder_check, self.given_peers)
+
+    def status_for(self, release: Release, status: Status) -> Status:
+        """Return a status of this node as a command or program of that release understands it."""
+        if release.version in MISREADS_WAITING_FOR and status.cluster_id and not has_lost_directory(self.engine):
+            return replace(status, waiting_for=None)
+        return status
 
     @property
     @override

@@ -355,7 +355,7 @@ class RequestHandler:
         """Answer a status request at once. Pass any other request to a worker thread."""
         token = self._clients.token_of(client)
         if isinstance(request, msg.GetStatusRequest):
-            status = self._status()
+            status = self._node.status_for(self._clients.release_of(client), self._status())
             self._end(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
         elif not self._put(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
             self._end(client, _failed(request, ReplidictError(NO_THREAD)))

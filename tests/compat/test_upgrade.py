@@ -598,3 +598,21 @@ def test_founders_of_both_releases(make: Nodes) -> None:
     wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
     stranger = make.new(None, late, [old]).start()
     wait_until(lambda: f"join={old}" in (stranger.status()["waiting_for"] or ""), "it has found the cluster")
+
+
+def test_old_commands_and_programs_in_an_outage(make: Nodes) -> None:
+    """They take a node that has a `waiting_for` for one that is not a member yet, so they don't get that text."""
+    own, peer = own_addresses(2)
+    nodes = [make.new(None, own, [peer]), make.new(None, peer, [own])]
+    start_all(nodes)
+    wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
+    nodes[1].close()
+    wait_until(lambda: nodes[0].status()["waiting_for"] is not None, "it has no leader")
+    tree = old_release.sources("0.7.0")
+    listed = command(tree, nodes[0], "members")
+    assert listed.returncode == 0 and peer in listed.stdout, listed
+    program = (
+        f"import replidict, time\nd = replidict.ReplicatedDict.connect({own!r})\n"
+        "while not d.status().peers: time.sleep(0.01)\nprint(d.status().waiting_for)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tree, text=True, timeout=120) == "None\n"

@@ -41,7 +41,7 @@ from replidict.server.feeds.feed import Feed
 from replidict.server.feeds.log_feed import LogFeed, LogFeeds
 from replidict.status import ProgramInfo, Status
 from replidict.transport.framing import FrameConnection, WireError
-from replidict.version import LEVEL, THIS
+from replidict.version import LEVEL, THIS, Release
 
 logger = Logger(__name__)
 
@@ -366,8 +366,17 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _send_status(self, process: Served) -> None:
         if process.status is not None and not process.connection.full:
-            process.connection.send(process.status)
+            process.connection.send(self._report_for(process.release, process.status))
             process.status = None
+
+    def _report_for(self, release: Release, encoded: bytes) -> bytes:
+        """Adapt an encoded `NodeStatus` to a process of an earlier release."""
+        if release == THIS:
+            return encoded
+        report = msg.decode_from_node(encoded)
+        assert isinstance(report, msg.NodeStatus)
+        status = self._node.status_for(release, report.status)
+        return msg.encode(replace_in(report, status=status))
 
     def _report_progress_to_watches(self) -> None:
         """Move the watches on to the present revision, from which this node can continue them after a restart."""
