@@ -115,6 +115,22 @@ def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
             is_ready(f"http://localhost:{http}")
 
 
+def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
+    """The command shows the wrong address. With the right one, the same directory founds the cluster."""
+    own, peer, typo, http, peers_http = ports(5)
+    addresses = f"--addr=localhost:{own}", f"--http=:{http}"
+    mistaken = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{typo}")
+    corrected = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{peer}")
+    other = Serve(tmp_path, "two", f"--addr=localhost:{peer}", f"--http=:{peers_http}", f"--peer=localhost:{own}")
+    with all_closed([mistaken, corrected, other]):
+        other.start()
+        mistaken.start()
+        assert re.search(f"waiting for.*localhost:{typo}", run("status", f"--node=localhost:{own}").stdout)
+        assert mistaken.end(signal.SIGTERM) == 0
+        corrected.start()
+        is_ready(f"http://localhost:{http}")
+
+
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
     """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
     with three(tmp_path) as (nodes, urls):
