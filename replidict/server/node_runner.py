@@ -566,15 +566,21 @@ def _move(store: Store, path: Path, settings: NodeSettings, security: Security) 
     logger.info("%s: this node has moved here from %s", address, old)
 
 
+_PEERS_MAY_HAVE_FOUNDED = (
+    "Nodes that were already started with peers= may have founded a second cluster without this data: stop them, save "
+    "what was written there, and empty their directories first"
+)
+
+
 def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
     """Return the error for a directory that is opened with `address` but belongs to the node `owner`. `alone` means
     that the owner has no peers."""
     if owner == NO_NETWORK:
         return ValueError(
-            f"{path} belongs to the node {owner}, not to {address}: its dict was created without an address. To make "
-            "it the first node of a cluster, run the following command. Then open it with that address and without "
-            f"peers=, and start each other node with join={address}. The command is: replidict recover {path} "
-            f"--address {address}"
+            f"{path} belongs to the node {owner}, not to {address}: its dict was created without an address. To keep "
+            "its data and make it the first node of a cluster, run the following command. Then open it with that "
+            f"address and without peers=, and start each other node with join={address}. {_PEERS_MAY_HAVE_FOUNDED}. "
+            f"The command is: replidict recover {path} --address {address}"
         )
     text = (
         f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
@@ -591,9 +597,8 @@ def founded_alone(path: Path, address: str) -> ValueError:
     """Return the error for a node that founded its cluster alone and is opened with `peers=`."""
     return ValueError(
         f"{path}: {address} founded a cluster alone, and the peers= are not in it, so they would never see what is "
-        "written here. To form a cluster with them, give this node an empty directory: what is in this one is not "
-        "taken along. To keep it, leave out peers= here, and start each peer with an empty directory and "
-        f"join={address}. Peers that were already started with peers= may have founded a cluster of their own"
+        "written here. Giving this node an empty directory would form a cluster with them, but without its data. To "
+        f"keep its data, leave out peers= here, and start each peer with join={address}. {_PEERS_MAY_HAVE_FOUNDED}"
     )
 
 

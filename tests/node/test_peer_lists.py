@@ -135,6 +135,15 @@ def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
         ReplicatedDict(tmp_path, address=own, peers=[peer])
 
 
+@pytest.mark.parametrize("has_address", [False, True])
+def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: bool) -> None:
+    """It is down for peers that have the same list, so they may have founded a cluster."""
+    own, *_ = addresses = free_addresses(3)
+    ReplicatedDict(tmp_path, address=own if has_address else None).close()
+    with pytest.raises(ValueError, match=f"To keep its data.*join={own}.*already started with peers=.*empty their"):
+        ReplicatedDict(tmp_path, address=own, peers=addresses)
+
+
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing ends the question that is under way."""
     monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)
