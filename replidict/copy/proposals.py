@@ -420,7 +420,7 @@ class Proposals:
         because any twin has them too. Otherwise a process that is paused all the time would never write.
         """
         is_unused = self._sequence == 0
-        older = [*takewhile(lambda write: is_unused and write.since <= self._requested_at, writes)]
+        older = list(takewhile(lambda write: write.since <= self._requested_at, writes)) if is_unused else []
         self._put_back(writes[len(older) :])
         if not older and not self._in_flight:
             assert self._session is not None

@@ -30,7 +30,8 @@ from replidict.storage.atomic_files import remove, write_atomically
 TAKEN = "taken"
 
 FIRST_WAIT = 3.0  # seconds
-PAUSES = 0.2, 1.0  # between two questions to an address, during the first wait and after it, in seconds
+FIRST_PAUSE = 0.2  # between two questions to an address during the first wait, in seconds
+LATER_PAUSE = 1.0  # the same after the first wait
 
 StatusAt = Callable[[str], Call[Status]]
 """Begins to ask the node at an address for its status. The call ends in time, or fails with `ReplidictError`."""
@@ -91,7 +92,7 @@ class FounderCheck:
         now = engine.clock()
         if self._wait_until is None:
             self._wait_until = now + FIRST_WAIT
-        pause = PAUSES[now >= self._wait_until]
+        pause = FIRST_PAUSE if now < self._wait_until else LATER_PAUSE
         for address, peer in engine.peers.items():
             if address in self._calls and self._calls[address].done():
                 self._on_result(address, self._calls.pop(address))

@@ -166,7 +166,7 @@ class RaftNode(DictCopy, EngineListener):
         self.member_file: MemberFile | None = None
         """Set by the owner of a node that can have other members."""
         self.founder_check: FounderCheck | None = None
-        """Likewise."""
+        """Set by the owner of a node that has a network."""
         self.given_peers: Sequence[str] = ()
         """The addresses of `peers=`, and this node's own. They only serve to explain errors."""
         self.newcomer: Newcomer | None = None

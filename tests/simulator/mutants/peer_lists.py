@@ -61,7 +61,7 @@ def a_refused_connection_is_no_answer() -> Replacements:
 @mutant(stories.an_old_node_comes_back_late)
 def go_on_asking() -> Replacements:
     "A founder that has waited for long overlooks a node that has come back."
-    yield founder_check, "PAUSES", (0.2, inf)
+    yield founder_check, "LATER_PAUSE", inf
 
 
 @mutant(stories.a_late_founder_is_needed)
