@@ -146,6 +146,9 @@ class DictCopy(ABC):
     str, and only a process with a token has that. Until the copy is readable, the prefixes may still change (see
     `PartialCopy`)."""
 
+    mirrored_changes: History | None = None
+    """Which keys have changed recently, if this copy is partial. Its `history` doesn't say that."""
+
     access: Access | None = None
     """What the token of this process allows, or None if it has none. Valid once the copy may be read. The node enforces
     it, so this only serves to raise errors early."""

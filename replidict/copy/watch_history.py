@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
+from typing_extensions import override
 
 from replidict.copy.key_ranges import PAUSES
 from replidict.errors import HistoryLost
@@ -205,6 +206,10 @@ DROP_AT_ONCE = 2_000
 """Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
 may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
 
+MIRRORED_ENTRIES = 1_000
+MIRRORED_BYTES = 500_000
+"""The limits of `MirroredChanges`. A transaction that falls further behind compares all its reads once."""
+
 
 class _Piece(msgspec.Struct, gc=False):
     """Changes that were applied together, and their size in memory."""
@@ -374,6 +379,35 @@ class History:
         """Wake the watchers for which there are new changes."""
         self.waiters.settle()
         self.waiters.wake()
+
+
+class MirroredChanges(History):
+    """Which keys of a partial copy have changed recently, for its transactions. It has no values, and no watchers.
+
+    Each update is noted before it is applied, so this history is never behind the copy.
+    """
+
+    def __init__(self, machine: StateMachine) -> None:
+        super().__init__(machine, MIRRORED_ENTRIES, MIRRORED_BYTES)
+
+    def note(self, changes: Sequence[tuple[bytes, bool]], revision: int) -> None:
+        """Add an update. `changes` has each encoded key, and whether the key exists afterwards."""
+        if len(changes) > MIRRORED_ENTRIES:
+            self.note_gap(revision)
+        elif changes:
+            stored = [KeyChange(0, key, b"", revision, None, "set") for key, exists in changes if exists]
+            removed = [KeyChange(0, key, None, revision, None, "delete") for key, exists in changes if not exists]
+            self.keep(stored + removed)
+            self.newest = revision
+
+    def note_gap(self, revision: int) -> None:
+        """Add an update that may change any key."""
+        self._drop_all(revision)
+        self.newest = revision
+
+    @override
+    def _reaches(self, revision: int) -> bool:
+        return True
 
 
 class Found(NamedTuple):

@@ -86,7 +86,7 @@ class RemoteReadSet(ReadSet):
     """A `ReadSet` for a partial copy."""
 
     def __init__(self, copy: DictCopy, keyspace: Keyspace) -> None:
-        super().__init__(keyspace, None)
+        super().__init__(keyspace, copy.mirrored_changes)
         self._copy = copy
         self._needs_node = False  # rule 1
         self._has_caught_up = False

@@ -36,7 +36,7 @@ from replidict.copy import effects as fx
 from replidict.copy.loop import LONGEST_PAUSE
 from replidict.copy.queries import pack_text
 from replidict.copy.reads import Read
-from replidict.copy.watch_history import Cursor, Interest
+from replidict.copy.watch_history import Cursor, Interest, MirroredChanges
 from replidict.errors import AccessDenied, MissingRight, ReadTimeout, ReplidictError
 from replidict.machine.access.guard import LEASES_MAX
 from replidict.machine.access.rights import Access
@@ -68,6 +68,7 @@ class PartialCopy(RemoteCopy):
 
     reads: RemoteReads
     prefixes: tuple[str, ...]
+    mirrored_changes: MirroredChanges
 
     def __init__(
         self,
@@ -92,6 +93,7 @@ class PartialCopy(RemoteCopy):
         self._due = -inf  # when the next full step is due
         super()._begin(machine, link, wake_for_full_step)
         self.prefixes = self._wanted
+        self.mirrored_changes = MirroredChanges(machine)
         self.access = None  # a forked child may have another token
         self._next_number = count(1).__next__
         self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
@@ -427,6 +429,10 @@ class PartialCopy(RemoteCopy):
                 changed[key] = effect if type(effect) is fx.Row else None
         if not (progress.is_whole or self.reads.is_served):
             self._add_unchanged_values(changed)
+        if progress.is_whole or prefixes != self.prefixes:
+            self.mirrored_changes.note_gap(progress.revision)
+        else:
+            self.mirrored_changes.note([(each.key, type(each) is fx.Row) for each in effects], progress.revision)
         if progress.is_whole:
             machine.mirror_all(_in_order(changed), progress.revision)
         elif prefixes != self.prefixes:  # the new keys belong between the others

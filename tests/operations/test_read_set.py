@@ -11,6 +11,7 @@ import pytest
 
 from replidict import Options, ReadTimeout, ReplicatedDict, TransactionConflict
 from replidict.api.transact import Attempts
+from replidict.copy.watch_history import MIRRORED_ENTRIES
 from replidict.machine.key_map import Hiding, KeyMap
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.read_set import FEW_KEYS
@@ -44,6 +45,20 @@ def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_
             read(d, t, number)
             d["visits"] = number
         t["result"] = 1
+    assert find.call_count + has_summary.call_count < 8 * COUNT
+
+
+@pytest.mark.parametrize("read", [lambda t, key: t.get(key), lambda t, key: t.scan(key)], ids=["absent keys", "scans"])
+def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
+    with (
+        alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d,
+        mock.patch.object(KeyMap, "find", autospec=True, side_effect=KeyMap.find) as find,
+        mock.patch.object(Keyspace, "has_summary", autospec=True, side_effect=Keyspace.has_summary) as has_summary,
+        d.transaction() as t,
+    ):
+        for number in range(COUNT // 2):
+            read(t, f"a/{number}/")
+            d["a/visits"] = number
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
 
@@ -180,3 +195,14 @@ def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_modul
         d["a"] = 0
         d.transact(body, write)
         assert d["b"] == (2, None)
+
+
+@pytest.mark.parametrize("others", [0, MIRRORED_ENTRIES])
+def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
+    with alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d:
+        d.update(a1=1, a2=2)
+        with pytest.raises(TransactionConflict, match="'a1' changed"), d.transaction() as t:
+            assert t["a1"] and not any(t.get(f"a/{number}") for number in range(2 * FEW_KEYS))
+            meanwhile(d.delete_many, ["a1", "a2"])
+            d.update({f"c/{number}": 0 for number in range(others)})
+            t.get("a2")
