@@ -229,6 +229,9 @@ class LostChangeWarning(UserWarning):
 
     Assign the changed value to its key, or change it in a transaction with `writeback=True`.
 
+    A statement like `d[key] += 1` gets this warning if it overwrites another writer's change. Use `increment` or
+    `transact` instead.
+
     This is an aid, and may miss cases. It looks at statements such as `d[key][name] = value` and
     `d[key].append(item)`, and at the values that a transaction has read. So that it costs a running service nothing, it
     checks only a dict's first 10,000 reads, of which at most 1,000 return a mutable value.

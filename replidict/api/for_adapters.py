@@ -259,6 +259,11 @@ def fits(d: ReplicatedDict[str, Any], key: str) -> bool:
     return True
 
 
+def expects_confirmation(d: ReplicatedDict[Any, Any]) -> bool:
+    """Whether the program's first reads are still waiting for a leader. A read with a short timeout would end that."""
+    return d._core.copy.expects_confirmation
+
+
 def copies_everything(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether all plain reads of the dict are answered from memory."""
     return d._core.copy.prefixes is None

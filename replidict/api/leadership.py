@@ -12,12 +12,13 @@ from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, acquire, is_held, release
+from replidict.copy.futures import ELECTION_TIME
 from replidict.copy.locks import LockSpec
-from replidict.copy.waiting import Steps, ThreadWaiter, Waiter, run, while_led
+from replidict.copy.waiting import LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.errors import ClosedError, ReplidictError
 from replidict.operations.arguments import check_has_run, check_iterates_nothing
 from replidict.runtime.cancellation import is_interrupted
-from replidict.runtime.threads import Latch, in_node_thread
+from replidict.runtime.threads import Latch, clock, in_node_thread
 
 logger = logging.getLogger(__name__)
 
@@ -115,8 +116,19 @@ class Leadership(Unpicklable):
             return
         if not self._thread.is_alive():
             return  # the thread has ended, or this is a forked child, which has only the thread that called `fork`
-        if not self._ended.wait(self._timeout) and held is not None:
+        if not self._await_end() and held is not None:
             self._copy.locks.abandon_work(held._request)
+
+    def _await_end(self) -> bool:
+        """Wait for the thread. After Ctrl-C, give up if there is no leader, because `work` may be waiting for one."""
+        if not self._is_interrupted:
+            return self._ended.wait(self._timeout)
+        began = clock()
+        while not self._ended.wait(LEADER_POLL):
+            limit = self._timeout if self._copy.has_leader else ELECTION_TIME
+            if clock() - began >= limit:
+                return False
+        return True
 
     def _run(self) -> None:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping, Reversible
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -70,7 +71,7 @@ from replidict.operations.arguments import (
     zone_of,
 )
 from replidict.operations.keyspace import warn_of_missing_separator, warn_of_pattern
-from replidict.operations.lost_changes import check_read
+from replidict.operations.lost_changes import check_read, note_update, revision_read, warn_of_lost_update
 from replidict.operations.operations import ANY_REVISION, PLAIN
 from replidict.operations.revert import Reverted
 from replidict.operations.usage import prepare_usage
@@ -126,9 +127,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     registered after `replidict` was imported run before that, so they can still use the dict.
 
     Args:
-        path: The node's own directory, which is created if it does not exist. The list of members is stored there, too,
-            so `peers`, `join` and `voter` change the members only when the node is first opened. Keep passing `peers`
-            or `join`, because a damaged member needs one of them, or `discover`, to repair itself.
+        path: The node's own directory, which is created if it does not exist. The list of members is stored there, too.
+            `peers` and `join` can correct it until the node's first election, and don't change it afterwards.
         address: "host:port" at which the peers reach this node, or None for a single node without a network.
             With `discover`, it may differ from the last time that the directory was opened.
         listen: "host:port" at which this node listens, if it differs from `address`. Use "0.0.0.0:7001", for example,
@@ -370,17 +370,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         # Plain reads are so fast that each attribute lookup counts.
         self._map = core.keyspace.map
         self._decode = core.codec.decode
-        is_checked = core.keyspace.warned.reads_to_check > 0
-        self._decode_quickly = needs_key if is_checked else core.codec.decode_quickly
+        self._warned = core.keyspace.warned
+        self._decode_quickly = needs_key if self._warned.reads_to_check > 0 else core.codec.decode_quickly
 
     def _decode_slowly(self, key: K, data: bytes) -> Any:
         """Decode a value with errors that name the key. The first reads come here to be checked for lost changes."""
-        core = self._core
         value = self._decode(key, data)
-        if core.keyspace.warned.reads_to_check > 0:
-            check_read(core.keyspace.warned, key, value)
-        elif self._decode_quickly is not core.codec.decode_quickly:
-            self._decode_quickly = core.codec.decode_quickly
+        if self._warned.reads_to_check > 0:
+            check_read(self._warned, key, value)
+        elif self._decode_quickly is not self._core.codec.decode_quickly:
+            self._decode_quickly = self._core.codec.decode_quickly
         return value
 
     if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
@@ -503,6 +502,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
         except Exception:  # noqa: BLE001 -- the next line tries again
             pass
+        if self._warned.reads_to_check > 0 and type(self).set is ReplicatedDict.set:  # a subclass expects its own `set`
+            note_update(self._warned, sys._getframe(1), key, item.revision)
         return self._decode_slowly(key, item.value)  # type: ignore[no-any-return]
 
     @overload
@@ -1229,7 +1230,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (10, 10)
         """
         value = self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
-        check_read(self._core.keyspace.warned, key, value)
+        check_read(self._warned, key, value)
         return value
 
     @override
@@ -1340,6 +1341,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __setitem__(self, key: K, value: V) -> None:
         """Store a value, as `set` does. `d[key] += 1` is not atomic; use `increment`."""
+        if self._warned.updates and (revision := revision_read(self._warned, sys._getframe(1), key)) is not None:
+            if self.replace(key, value, revision=revision):
+                return
+            warn_of_lost_update(key)
         self.set(key, value)
 
     @override

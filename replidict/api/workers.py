@@ -16,7 +16,7 @@ Rules:
 7. Whatever a job's code raises, even `SystemExit`, only ends that attempt, unless a signal handler has raised it.
 8. The supervisor enforces the time limit too, so that it holds during an outage. It gives the job back, and cancels the
    handler if that is a task. A handler that still runs `STUCK_AFTER` seconds later is reported.
-9. After Ctrl-C or a cancellation, the worker waits for the cluster only as long as there is a leader.
+9. After Ctrl-C or a cancellation, the worker waits only as long as there is a leader, or an election may take.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from typing_extensions import override
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, withdraw
 from replidict.copy.calls import NOTHING
+from replidict.copy.futures import ELECTION_TIME
 from replidict.copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
 from replidict.copy.locks import ASKED, LockRequest
 from replidict.copy.waiting import LEADER_POLL, Pending, Steps, ThreadWaiter, Waiter, while_led
@@ -430,7 +431,13 @@ class BaseWorker(Unpicklable):
                 self._grace,
                 counted(running, "job"),
             )
+        copy = self._core.copy
+        led_at = copy.clock()
         for left in self._until(lambda: self._hurried or all(map(self._is_over, self._slots)), self._grace):
+            if copy.has_leader or not self._is_interrupted:
+                led_at = copy.clock()
+            elif copy.clock() >= led_at + ELECTION_TIME:
+                return  # the handlers may be waiting for the cluster too (rule 9)
             yield min(left or 0.0, self._enforce_time_limit() or inf)
 
     def _is_over(self, slot: Slot) -> bool:

@@ -16,7 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from typing_extensions import override
 
 from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, __version__
-from replidict.api.for_adapters import copies_everything, fullest_quotas, round_trips
+from replidict.api.for_adapters import copies_everything, expects_confirmation, fullest_quotas, round_trips
 
 ROLES = get_args(get_type_hints(Status)["role"])
 GAUGES = {
@@ -125,7 +125,7 @@ class Collector(registry.Collector):
             self._quotas = []
 
     def _update_counts(self) -> None:
-        if self._dict._core.copy.expects_confirmation:  # a scrape must not end the wait of the program's first reads
+        if expects_confirmation(self._dict):
             return
         if copies_everything(self._dict):
             self._read_counts(0)

@@ -50,7 +50,7 @@ CALLBACKS_WITHIN = 10.0
 waiting for something that the caller of `close` holds, such as a lock."""
 
 ELECTION_TIME = 1.0
-"""For how many seconds `close` waits for submitted writes after Ctrl-C, although there is no leader."""
+"""For how many seconds submitted writes and running work get to finish after Ctrl-C, although there is no leader."""
 
 BACKLOG_BYTES = 32 * 1024 * 1024
 """How much memory unanswered writes may take."""

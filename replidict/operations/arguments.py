@@ -437,6 +437,8 @@ class Warned(set[object]):
         """How many of those may return a mutable value."""
         self.changing_statements: dict[object, str] = {}
         """The statements that have lost a change, each with its first key."""
+        self.updates: dict[object, tuple[object, int]] = {}
+        """The statements like `d[key] += 1` that are running, each with its key and the revision that it has read."""
         self.bare_prefixes: set[str] = set()
         """The first few prefixes of sub-dicts that have no separator at all."""
 

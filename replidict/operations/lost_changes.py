@@ -8,6 +8,8 @@ Rules:
 1. Only the first reads of a dict are checked, so that a service that has run for a while pays nothing.
 2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
    that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
+3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
+   is unchanged. If that fails, it warns, and then overwrites the key as it always has.
 """
 
 from __future__ import annotations
@@ -61,6 +63,28 @@ def check_read(warned: Warned, key: object, value: Any) -> None:
     """Warn if the statement that is reading this value changes it, as long as the dict's reads are checked."""
     if warned.reads_to_check > 0 and is_checked(warned, value):
         warn_if_changed(warned, key, value, "d")
+
+
+def note_update(warned: Warned, frame: FrameType, key: object, revision: int) -> None:
+    """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1` (rule 3)."""
+    if _is_augmented(frame.f_code, frame.f_lasti):
+        warned.updates[id(frame), frame.f_lineno] = key, revision
+
+
+def revision_read(warned: Warned, frame: FrameType, key: object) -> int | None:
+    """Return the revision on which this frame's assignment to a key is based, or None if it has not just read it."""
+    read_key, revision = warned.updates.pop((id(frame), frame.f_lineno), (None, None))
+    return revision if read_key is key else None
+
+
+def warn_of_lost_update(key: object) -> None:
+    """Warn of an assignment that is about to overwrite a change that it has not seen (rule 3)."""
+    shown = brief(key)
+    warn_caller(
+        f"another thread or process has changed {shown} since this statement read it, and that change is lost. For a "
+        f"number, write d.increment({shown}). Otherwise make the change in d.transact(function)",
+        LostChangeWarning,
+    )
 
 
 def warn_if_changed(warned: Warned, key: object, value: Any, mapping: Literal["d", "t"]) -> bool:
@@ -173,6 +197,14 @@ _IGNORED = frozenset({"NOP", "EXTENDED_ARG", "END_SEND"})
 @lru_cache(maxsize=32)
 def _instructions(code: CodeType) -> list[dis.Instruction]:
     return [each for each in dis.get_instructions(code) if each.opname not in _IGNORED]
+
+
+@lru_cache(maxsize=1024)
+def _is_augmented(code: CodeType, offset: int) -> bool:
+    """Whether the instruction at this offset reads the target of an augmented assignment, which copies it first."""
+    instructions = _instructions(code)
+    running = bisect_right(instructions, offset, key=attrgetter("offset")) - 1
+    return [(each.opname, each.arg) for each in instructions[running - 2 : running]] == [("COPY", 2)] * 2
 
 
 @lru_cache(maxsize=1024)

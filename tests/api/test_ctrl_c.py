@@ -45,6 +45,24 @@ def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
     assert isinstance(pending.exception(), NotCommitted | OutcomeUnknown)
 
 
+def test_a_leaders_work_is_writing(tmp_path):
+    """That write would wait for a majority."""
+    is_writing = threading.Event()
+    with pytest.raises(KeyboardInterrupt), doomed(tmp_path) as (d, lose_majority):
+
+        def work(held):
+            lose_majority()
+            is_writing.set()
+            d["k"] = 1
+
+        candidate = d.run_as_leader("leader", work, ttl=FOR_EVER)
+        assert is_writing.wait(60)
+        try:
+            raise KeyboardInterrupt
+        finally:
+            candidate.stop()
+
+
 def test_a_coroutine(tmp_path):
     """asyncio turns Ctrl-C into the cancellation of the main task."""
 
@@ -69,8 +87,9 @@ def test_a_coroutine(tmp_path):
         asyncio.run(main(d.aio, lose_majority))
 
 
-def test_a_worker(tmp_path, caplog):
-    """Its handler has finished a job that can't be removed."""
+@pytest.mark.parametrize("is_writing", [False, True])
+def test_a_worker(tmp_path, caplog, is_writing):
+    """Its handler waits for a write, or has finished a job that can't be removed."""
     with doomed(tmp_path) as (d, lose_majority):
         jobs = d.queue("jobs/", ttl=FOR_EVER)
         jobs.put(1)
@@ -78,6 +97,8 @@ def test_a_worker(tmp_path, caplog):
         def handle(job):
             lose_majority()
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            if is_writing:
+                d["k"] = 1
 
         jobs.work(handle, grace=FOR_EVER)
     assert "has not confirmed" in caplog.text

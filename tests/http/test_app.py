@@ -507,6 +507,7 @@ def test_every_error_has_its_answer() -> None:
         "ReplidictError": "internal", "TransactionConflict": "transaction-conflict",
         "HistoryLost": "history-lost", "LeaseLost": "not-committed", "LockLost": "not-committed",
         "LockTimeout": "internal",  # no HTTP request waits for a lock
+        "InUseError": "storage",
     }  # fmt: skip
     public = vars(replidict).values()
     errors = [each for each in public if isinstance(each, type) and issubclass(each, replidict.ReplidictError)]

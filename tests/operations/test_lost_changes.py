@@ -176,6 +176,16 @@ def test_as_an_error_it_is_raised_every_time(d):
             d.aio["list"].append(1)
 
 
+def test_an_update_that_overwrites_another_one(any_dict):
+    """It gets a warning, and has the effect that it always had. One that nobody disturbs gets none."""
+    d = any_dict.sub("a/")
+    d["n"] = 0
+    assert not warnings_of("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
+    [warning] = warnings_of("d['n'] += bool(d.increment('n', 100))", d)
+    assert warning.filename == "<program>" and "d.increment('n')" in str(warning.message)
+    assert d["n"] == 6
+
+
 def test_a_loop_gets_one_message(d):
     """Python shows each message once, so it must not differ from key to key."""
     assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
