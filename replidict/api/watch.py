@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, Typ
 from typing_extensions import override
 
 from replidict.api.core import DictCore, K, Unpicklable, V
-from replidict.copy.dict_copy import DictCopy
+from replidict.copy.dict_copy import FALLBACK_TIME, DictCopy
 from replidict.copy.effects import Answer
 from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.copy.reads import QueryRead, Read, confirm
@@ -294,8 +294,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 self._use_fetched(fetching.take())
             return is_woken
         looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
-        # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
-        if not looking.done() and not (yield None if self._copy.is_readable else seconds):
+        if not looking.done() and not (yield from self._wait_for_look(seconds)):
             return False
         if looking.done():
             self._looking = None
@@ -303,6 +302,14 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             if self._is_early:
                 self._replace_placeholder()
         return True
+
+    def _wait_for_look(self, seconds: float | None) -> Steps[bool]:
+        """Like `wait`, while `look` is pending. As for any first read, the copy falls back when the timeout ends."""
+        if self._copy.is_readable:
+            return (yield None)  # the node's thread answers promptly, so ignore the timeout
+        if (yield seconds):
+            return True
+        return self._copy.request_fallback() and (yield FALLBACK_TIME)
 
     def _replace_placeholder(self) -> None:
         placeholder = self.cursor

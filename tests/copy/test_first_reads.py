@@ -139,6 +139,22 @@ def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog)
     assert fallbacks(caplog) == 1
 
 
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
+@pytest.mark.usefixtures("patience")
+def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopped, kind):
+    """An asyncio watch waits in `next`, not when it is opened."""
+
+    async def first_change(d):
+        async with d.aio.watch(prefix="a", snapshot=True) as watch:
+            return await watch.next(0.01)
+
+    with member(tmp_path, stopped, 0, kind) as d:
+        assert not d.wait_ready(0)
+        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        change = asyncio.run(first_change(d))
+    assert [(event.key, event.value) for event in change.events] == [("a", 1)]
+
+
 @pytest.mark.usefixtures("patience")
 def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
     """It fails for want of a majority, and leaves the plain reads their wait."""
