@@ -503,7 +503,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         except Exception:  # noqa: BLE001 -- the next line tries again
             pass
         if self._warned.reads_to_check > 0 and type(self).set is ReplicatedDict.set:  # a subclass expects its own `set`
-            note_update(self._warned, sys._getframe(1), key, item.revision)
+            note_update(self._warned, sys._getframe().f_back, key, item.revision)
         return self._decode_slowly(key, item.value)  # type: ignore[no-any-return]
 
     @overload
@@ -1341,8 +1341,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __setitem__(self, key: K, value: V) -> None:
         """Store a value, as `set` does. `d[key] += 1` is not atomic; use `increment`."""
-        if self._warned.updates and (revision := revision_read(self._warned, sys._getframe(1), key)) is not None:
-            if self.replace(key, value, revision=revision):
+        if self._warned.updates and (revision := revision_read(self._warned, sys._getframe().f_back, key)) is not None:
+            if ReplicatedDict.replace(self, key, value, revision=revision):  # a subclass may have its own `replace`
                 return
             warn_of_lost_update(key)
         self.set(key, value)

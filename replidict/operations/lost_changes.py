@@ -65,14 +65,18 @@ def check_read(warned: Warned, key: object, value: Any) -> None:
         warn_if_changed(warned, key, value, "d")
 
 
-def note_update(warned: Warned, frame: FrameType, key: object, revision: int) -> None:
+def note_update(warned: Warned, frame: FrameType | None, key: object, revision: int) -> None:
     """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1` (rule 3)."""
-    if _is_augmented(frame.f_code, frame.f_lasti):
+    if frame is not None and _is_augmented(frame.f_code, frame.f_lasti):
         warned.updates[id(frame), frame.f_lineno] = key, revision
 
 
-def revision_read(warned: Warned, frame: FrameType, key: object) -> int | None:
+def revision_read(warned: Warned, frame: FrameType | None, key: object) -> int | None:
     """Return the revision on which this frame's assignment to a key is based, or None if it has not just read it."""
+    if warned.reads_to_check <= 0:
+        warned.updates.clear()  # a statement that has raised an error leaves its entry, and no read replaces that now
+    if frame is None:
+        return None
     read_key, revision = warned.updates.pop((id(frame), frame.f_lineno), (None, None))
     return revision if read_key is key else None
 

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import _thread
 import ast
 import asyncio
 import inspect
 import pickle
 import warnings
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import pytest
 
 from replidict import LostChangeWarning, ReplicatedDict
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, wait_until
 
 VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
 
@@ -184,6 +186,38 @@ def test_an_update_that_overwrites_another_one(any_dict):
     [warning] = warnings_of("d['n'] += bool(d.increment('n', 100))", d)
     assert warning.filename == "<program>" and "d.increment('n')" in str(warning.message)
     assert d["n"] == 6
+
+
+def test_an_update_that_has_failed_is_forgotten(tmp_path):
+    """Its revision says nothing about a later run of the statement, whose read is no longer checked."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d, warnings.catch_warnings(action="error"):
+        d["n"] = 0
+        for amount in ("one", 1):
+            with suppress(TypeError):
+                d["n"] += amount
+            d.increment("n")
+            assert all(d["n"] for _ in range(10_000))
+        assert d["n"] == 3
+
+
+def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
+    """It may mean something else there."""
+
+    class Settings(ReplicatedDict):
+        def replace(self, mapping):
+            raise NotImplementedError
+
+    with Settings(tmp_path / "d", options=QUICK) as d:
+        d["n"] = 0
+        d["n"] += 1
+        assert d["n"] == 1
+
+
+def test_a_read_needs_no_python_caller(d):
+    """A thread of an extension module has none. Nor has this one, which only runs built-in functions."""
+    found = []
+    _thread.start_new_thread(found.extend, (map(d.__getitem__, ["n"]),))
+    wait_until(lambda: found == [1], "the thread has read the key", 10)
 
 
 def test_a_loop_gets_one_message(d):
