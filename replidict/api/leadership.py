@@ -123,10 +123,11 @@ class Leadership(Unpicklable):
         """Wait for the thread. After Ctrl-C, give up if there is no leader, because `work` may be waiting for one."""
         if not self._is_interrupted:
             return self._ended.wait(self._timeout)
-        began = clock()
+        began = led_at = clock()
         while not self._ended.wait(LEADER_POLL):
-            limit = self._timeout if self._copy.has_leader else ELECTION_TIME
-            if clock() - began >= limit:
+            if self._copy.has_leader:
+                led_at = clock()
+            if clock() >= min(began + self._timeout, led_at + ELECTION_TIME):
                 return False
         return True
 

@@ -12,7 +12,9 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from replidict import NotCommitted, OutcomeUnknown
+from replidict.api import leadership
 from tests.support.clusters import QUICK, cluster, free_addresses, opener_for, set_timeout, standing_still
+from tests.support.internals import copy_of
 
 FOR_EVER = 36_000
 
@@ -61,6 +63,36 @@ def test_a_leaders_work_is_writing(tmp_path):
             raise KeyboardInterrupt
         finally:
             candidate.stop()
+
+
+def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
+    """The time for an election counts from the loss of the leader, not from Ctrl-C."""
+    leads = threading.Event()
+    may_return = threading.Event()
+    looks = [(5.0, True), (5.1, False), (5.2, True)]  # the time, and whether there is a leader
+    now = 0.0
+
+    def has_leader(copy):
+        nonlocal now
+        if threading.current_thread() is not threading.main_thread():
+            return True
+        if not looks:
+            may_return.set()
+            return True
+        now, answer = looks.pop(0)
+        return answer
+
+    candidate = d.run_as_leader("leader", lambda held: leads.set() or may_return.wait(60))
+    assert leads.wait(60)
+    monkeypatch.setattr(leadership, "clock", lambda: now)
+    monkeypatch.setattr(type(copy_of(d)), "has_leader", property(has_leader))
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        candidate.stop()
+    has_waited = may_return.is_set()
+    may_return.set()
+    assert has_waited
 
 
 def test_a_coroutine(tmp_path):
