@@ -541,8 +541,16 @@ class DictCopy(ABC):
     def fallback_due(self) -> float:
         """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
         if self.is_unconfirmed and self._held_calls and not self.has_leader:
-            return self._patient_until
+            return self._patient_until + (2 * self._patience if self._is_founding() else 0.0)
         return inf
+
+    def _is_founding(self) -> bool:
+        """Whether a new node is connected to a majority. Founders wait for the absent ones (see `node.founder_check`),
+        and only then begin an election, so a reader needs the time for both."""
+        if not self.is_new:
+            return False
+        status = self.status()
+        return bool(status.connected) and 2 * len(status.connected) >= len(status.peers)
 
     def fall_back(self) -> None:
         """Show the copy, with a warning, if readers wait only for a leader's confirmation."""

@@ -232,3 +232,13 @@ def test_a_paused_node_can_be_read():
         nodes.restart(0)
         nodes.pause(0)
         assert nodes[0]["a"] == 1
+
+
+@pytest.mark.parametrize("kind", ["own", "attached"])
+def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
+    """They wait for the absent founder for as long as a reader waits for a leader, and elect one only then."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.PATIENCE + 0.5)
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
+        assert "a" not in d
+    assert fallbacks(caplog) == 0
