@@ -90,10 +90,10 @@ class Follower:
 
         def answered() -> bool:
             self.node.step()
-            return bool(self.sent)
+            return bool(replies(self.sent))
 
         wait_until(answered, "the snapshot is checked and answered")
-        return self.sent[-1]
+        return replies(self.sent)[-1]
 
     def get(self, pieces: list[SnapshotPiece]) -> Any:
         """Handle the pieces of a snapshot, and return the answer that is sent after the check."""
