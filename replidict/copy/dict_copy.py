@@ -89,7 +89,8 @@ class StepEnd:
 # 2. After that, they wait until a leader has confirmed the copy. Otherwise a program would take a key that this node
 #    has missed for absent, and overwrite it.
 # 3. Without a leader, the copy falls back to what it has: when a reader waits and `PATIENCE` is over, or when a
-#    reader's own timeout ends. From then on, no reader waits.
+#    reader's own timeout ends. From then on, no reader waits. A new node that is connected to a majority waits three
+#    times as long.
 # 4. A reader whose timeout ends also falls back if there is a leader, unless the copy has never had the cluster's data.
 
 
@@ -261,7 +262,7 @@ class DictCopy(ABC):
     @property
     def expects_confirmation(self) -> bool:
         """Whether a leader may soon confirm the copy. A reader that can do without it should not make it fall back."""
-        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._patient_until)
+        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._end_of_patience())
 
     @property
     def _expects_data(self) -> bool:
@@ -541,8 +542,13 @@ class DictCopy(ABC):
     def fallback_due(self) -> float:
         """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
         if self.is_unconfirmed and self._held_calls and not self.has_leader:
-            return self._patient_until + (2 * self._patience if self._is_founding() else 0.0)
+            return self._end_of_patience()
         return inf
+
+    def _end_of_patience(self) -> float:
+        """Return the time until which the first reads wait for a leader."""
+        extra = 2 * self._patience if self._is_founding() else 0.0
+        return self._patient_until + extra
 
     def _is_founding(self) -> bool:
         """Whether a new node is connected to a majority. Founders wait for the absent ones (see `node.founder_check`),

@@ -242,3 +242,15 @@ def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monke
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
         assert "a" not in d
     assert fallbacks(caplog) == 0
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
+    """The usual wait is over, but they are still waiting for the absent founder."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:
+        wait_until(lambda: d.status().connected, "the founders are connected")
+        copy_of(d)._patient_until = clock()
+        assert list(Collector(d).collect())
+        assert copy_of(d).is_unconfirmed
