@@ -2052,7 +2052,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         The first plain reads wait for this too, but they give up: if there is no leader three seconds or six election
         timeouts after opening, whichever is longer, or when their own timeout ends. They then log a warning, and use
         the data that the node has, which may be old or empty. So check the result of this call if the program needs
-        current data.
+        current data. A new node that is connected to a majority waits three times as long for its first leader.
 
         A plain read raises `ReadTimeout` instead if the node has a leader but has never had the cluster's data, or if
         it was killed and may have shown newer data before.
