@@ -46,11 +46,11 @@ def test_the_promotion_follows_the_demotion_at_once():
         until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", OPTIONS.heartbeat / 4)
 
 
-@pytest.mark.parametrize("same_address", [False, True])
-def test_a_deploy_with_default_options(same_address):
+@pytest.mark.parametrize(("stop_first", "same_address"), [(False, False), (True, False), (True, True)])
+def test_a_deploy_with_default_options(stop_first, same_address):
     """The mutants' stories use a lease for reads. Here, all machines are replaced with the defaults."""
     with new_cluster(2, 3, Options()) as cluster:
-        vote_scenarios.deploy(cluster, stop_first=same_address, same_address=same_address)
+        vote_scenarios.deploy(cluster, stop_first=stop_first, same_address=same_address)
 
 
 def test_all_voters_close_at_once():

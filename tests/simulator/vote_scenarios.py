@@ -88,9 +88,13 @@ def start_then_stop(cluster: Cluster) -> None:
     deploy(cluster, stop_first=False)
 
 
-def stop_then_start(cluster: Cluster) -> None:
-    """Each closed voter loses its vote as soon as the new machine is ready."""
-    deploy(cluster, stop_first=True)
+def a_closed_voter_is_replaced_at_once(cluster: Cluster) -> None:
+    """Its successor joins only after it has stopped."""
+    _, (voter, _), _ = start(cluster, standbys=0, replace_after=600)
+    close(cluster, voter)
+    wait(cluster, 2)
+    join(cluster, "new:7000")
+    until(cluster, lambda: voter.address not in members(cluster).voters, "the closed voter has lost its vote")
 
 
 def the_only_voter_is_closed(cluster: Cluster) -> None:

@@ -134,7 +134,7 @@ def promote_the_successor_first() -> Replacements:
     yield Votes, "_succeed_closing", lambda self: self._demote_closing() if self._ready else None
 
 
-@mutant("votes 5", scenario=vote_scenarios.stop_then_start)
+@mutant("votes 5", scenario=vote_scenarios.a_closed_voter_is_replaced_at_once)
 def a_closed_voter_is_lost() -> Replacements:
     """A closed voter keeps its vote for `replace_after`, and the next step of a deploy costs the majority."""
     original = Peer.on_disconnected
