@@ -481,7 +481,7 @@ def image(path: Path) -> dict[str, str]:
     return {name: hashlib.sha256((path / name).read_bytes()).hexdigest() for name in names if (path / name).exists()}
 
 
-@pytest.mark.parametrize("release", old_release.COMMITS)
+@pytest.mark.parametrize("release", [release for release, level in EARLIER_LEVELS.items() if level < LEVEL])
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "closed"])
 def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
