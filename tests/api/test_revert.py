@@ -38,7 +38,7 @@ def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
         users.update(changed=20, new=5)
         users.set_many({"taken": 30, "leased": 6}, lease=lease)
         d["other"] = 7
-        revision = d.revision + 1
+        revision = d.revision
         assert users.revert(past, dry_run=True) == Reverted(1, 1, 1) and d.revision == revision
         assert users.revert(past) == Reverted(added=1, changed=1, deleted=1)
         assert dict(users) == {"same": 0, "gone": 1, "changed": 2, "taken": 30, "leased": 6} and d["other"] == 7

@@ -59,7 +59,7 @@ def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
 def test_the_setting_replaces_an_earlier_quota(d, cache_in):
     """But only once in each process, so an operator can change it meanwhile."""
     for expected in (5000, 9000):
-        d.set_quota("pages/plain/", 9000)
+        d.set_quota("pages/plain/", 9000, evict=False)
         cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
         assert d.quotas()[0].max_bytes == expected
     ensure_quota(d, "pages/plain/", 7000, replace=False)
