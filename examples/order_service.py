@@ -118,7 +118,8 @@ class Shop:
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """Open the dict, and run the workers and the schedule for as long as the application runs."""
     async with replidict.aio.open(**json.loads(os.environ["SERVICE"])) as d:
-        shop = app.state.shop = Shop(d)
+        shop = Shop(d)
+        app.state.shop = shop
         async with (
             shop.payments.worker(shop.pay, concurrency=4),
             shop.reports.worker(shop.report),

@@ -250,7 +250,8 @@ class _Internal(type):
 
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> None:
         super().__init__(name, bases, namespace)
-        cls.__name__ = cls.__qualname__ = bases[0].__name__
+        cls.__name__ = bases[0].__name__
+        cls.__qualname__ = cls.__name__
         cls.attribute_of_base = f"_{name}"
         setattr(bases[0], cls.attribute_of_base, cls)
 
@@ -380,7 +381,8 @@ digits, which is 2126 bits."""
 class _Brief(reprlib.Repr):
     def __init__(self) -> None:
         super().__init__()
-        self.maxstring = self.maxother = 60
+        self.maxstring = 60
+        self.maxother = 60
 
     @override
     def repr_int(self, x: int, level: int) -> str:

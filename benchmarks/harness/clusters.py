@@ -114,7 +114,8 @@ class EtcdMember(Member):
         for each in (self._server, self._client):
             if each is not None:
                 each.kill()
-        self._server = self._client = None
+        self._server = None
+        self._client = None
 
 
 class Cluster:

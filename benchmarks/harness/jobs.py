@@ -120,7 +120,8 @@ class Jobs:
         self._is_writing = True
 
         def write() -> dict[str, float]:
-            longest = most_cpu = 0.0
+            longest = 0.0
+            most_cpu = 0.0
             while self._is_writing:
                 start = perf_counter()
                 cpu = process_time()

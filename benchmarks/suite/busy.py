@@ -96,7 +96,9 @@ def cost(settings: Settings) -> Measured:
         client = cluster.at("leader")
         seconds = settings.pick(1.0, 0.2)
         for threads in settings.pick((1, 4), (1,)):
-            quiet = writing = writes = 0.0
+            quiet = 0.0
+            writing = 0.0
+            writes = 0.0
             with computing(client, threads):
                 for _ in range(turns := settings.pick(3, 1)):
                     quiet += client.call("loops_per_second", seconds=seconds, undisturbed=True)

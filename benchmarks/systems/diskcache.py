@@ -27,8 +27,10 @@ class DiskCache:
         settings = {"sqlite_synchronous": 2} if config.get("full") else {}
         # No eviction, because the other systems keep all entries, too.
         self._cache = import_module("diskcache").Cache(config["path"], eviction_policy="none", **settings)
-        self.set = self.try_set = self._cache.set
-        self.get = self.strong_get = self._cache.get
+        self.set = self._cache.set
+        self.try_set = self._cache.set
+        self.get = self._cache.get
+        self.strong_get = self._cache.get
 
     def update(self, pairs: dict[str, Value]) -> None:
         with self._cache.transact():

@@ -26,7 +26,8 @@ def bytes_field(number: int, data: bytes) -> bytes:
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    number = shift = 0
+    number = 0
+    shift = 0
     while True:
         byte = data[at]
         number |= (byte & 0x7F) << shift
@@ -140,7 +141,9 @@ def value_of(range_response: bytes) -> bytes | None:
 
 def member_and_leader(status_response: bytes) -> tuple[int, int, int]:
     """Return the id of the member that sent this StatusResponse, the id of its leader (0: none), and its term."""
-    member = leader = term = 0
+    member = 0
+    leader = 0
+    term = 0
     for number, value in fields(status_response):
         if number == 1 and isinstance(value, bytes):
             member = next((each for field, each in fields(value) if field == 2 and isinstance(each, int)), 0)

@@ -33,7 +33,8 @@ class Replidict:
         self.dict = _open(config)
         self._opened_in = perf_counter() - began
         # Use the dict's own methods: one more call would show in the figures of `get`.
-        self.set = self.try_set = self.dict.set
+        self.set = self.dict.set
+        self.try_set = self.dict.set
         self.get = self.dict.get
         self.update = self.dict.update
 

@@ -162,12 +162,14 @@ class Job(BaseJob[V]):
 
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        self._unawaited = steps = partial(self._give_back, delay=delay, count=count, error=self._handled())
+        steps = partial(self._give_back, delay=delay, count=count, error=self._handled())
+        self._unawaited = steps
         return self._give_back_or_fail(steps)
 
     def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:
         """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
-        self._unawaited = steps = partial(self._fail, reason=reason)
+        steps = partial(self._fail, reason=reason)
+        self._unawaited = steps
         return self._give_back_or_fail(steps)
 
     async def _give_back_or_fail(self, steps: Callable[[Waiter], Steps[None]]) -> None:

@@ -134,7 +134,8 @@ class TaskWaiter(Waiter):
             loop = asyncio.get_running_loop()
             if self._inbox.loop() is not loop:
                 raise RuntimeError("this belongs to another event loop: use it where it was made")
-            self._waiting = waiting = loop.create_future()
+            waiting = loop.create_future()
+            self._waiting = waiting
             timer = None if seconds is None else loop.call_later(seconds, _resolve, waiting)
             try:
                 await waiting

@@ -160,7 +160,8 @@ def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
 
 
 def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
-    start = size = 0
+    start = 0
+    size = 0
     for end, key in enumerate(keys, 1):
         size += len(key)
         if size >= REQUEST_BYTES or end == len(keys):

@@ -124,7 +124,8 @@ class Leadership(Unpicklable):
         """Wait for the thread. After Ctrl-C, give up if there is no leader, because `work` may be waiting for one."""
         if not self._is_interrupted:
             return self._ended.wait(self._timeout)
-        began = led_at = clock()
+        began = clock()
+        led_at = began
         while not self._ended.wait(LEADER_POLL):
             if self._copy.has_leader:
                 led_at = clock()

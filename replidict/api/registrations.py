@@ -75,7 +75,8 @@ class _Keeper:
         self._latest: Prepared | None = None
         self._stored: Prepared | None = None
         self._stored_with: HeldLease | None = None
-        self._writing = self._is_taken_over = False
+        self._writing = False
+        self._is_taken_over = False
         self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
         self._updates: list[_Update] = []
         self._served = 0  # how many of the updates the last write was made for
@@ -192,7 +193,8 @@ class _Keeper:
             self.close(self._advance_soon)
 
     def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
-        self._served = served = len(self._updates)
+        served = len(self._updates)
+        self._served = served
 
         def answered() -> None:
             self._writing = False

@@ -510,7 +510,8 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         core = d._core
         super().__init__(core, ThreadWaiter(core.copy))
         self._copy.await_copy()
-        self._reader = reader = entry_reader(core, prefix, after, self._waiter.wake)
+        reader = entry_reader(core, prefix, after, self._waiter.wake)
+        self._reader = reader
         if isinstance(reader, RemoteEntryReader) and not in_node_thread():
             try:
                 self._waiter.run(reader.start_now())

@@ -203,7 +203,8 @@ class Attempts:
             raise ValueError(f"attempts={brief(most)}: must be a positive number of calls, or None")
         self._seconds = seconds
         self._most = most
-        self._copy = copy = waiter.copy
+        copy = waiter.copy
+        self._copy = copy
         self._clock = copy.clock
         self._rng = copy.consensus.rng
         self._deadline = self._clock() + seconds

@@ -434,7 +434,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                             return None
                     raise
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
-        self._state = self._read_up_to = None
+        self._state = None
+        self._read_up_to = None
         return change
 
 

@@ -134,7 +134,8 @@ class TimedCall:
         self.deadline = deadline
         """When the call becomes overdue or, after that, stuck."""
         self.thread = threading.get_ident()
-        self.is_overdue = self.is_stuck = False
+        self.is_overdue = False
+        self.is_stuck = False
 
 
 class Slot:
@@ -183,7 +184,8 @@ class BaseWorker(Unpicklable):
         self._core.copy.check_access(Touch("entries", self._name))
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
-        self._stopping = self._hurried = False
+        self._stopping = False
+        self._hurried = False
         self._watching = False  # whether the supervisor looks for unused requests (rule 5)
         self._ended = Latch()
         self._error: BaseException | None = None
@@ -265,7 +267,8 @@ class BaseWorker(Unpicklable):
                 ahead = None
                 with suppress(IndexError):
                     ahead = slot.ahead.pop()
-                slot.held = held = yield from self._queue._take(waiter, True, None, ahead)
+                held = yield from self._queue._take(waiter, True, None, ahead)
+                slot.held = held
                 if self._warned_at is not None:
                     self._warned_at = None
                     logger.info("the worker of %r gets jobs again", self._name)
@@ -331,7 +334,8 @@ class BaseWorker(Unpicklable):
             if iscoroutine(result):
                 result.close()
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
-        slot.returned = self._has_finished_job = True
+        slot.returned = True
+        self._has_finished_job = True
         self._ask_ahead(slot)
 
     def _ask_ahead(self, slot: Slot) -> bool:

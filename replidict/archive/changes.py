@@ -81,7 +81,8 @@ class KeyHistory:
             before = old.revision
             old.discard()
             self._replay = None
-        self._replay = replay = Replay(source, base, self._codec, progress)
+        replay = Replay(source, base, self._codec, progress)
+        self._replay = replay
         found: list[StoredVersion] = []
         for key, item in replay.items.items():
             if self._wanted(key) and known.pop(key, None) != (item.key, item.revision):

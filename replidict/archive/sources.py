@@ -322,7 +322,8 @@ class _NodeContents(Contents):
         self._tail = _intact_entries(db, after, committed)
         if after + len(self._tail) < applied.index:  # continue from the state table, which includes the damaged entry
             self._note_damaged(after + len(self._tail) + 1, may_lack_writes=False)
-            start = after = applied.index
+            start = applied.index
+            after = start
             self._tail = _intact_entries(db, after, committed)
         if after + len(self._tail) < committed:
             committed = after + len(self._tail)

@@ -73,7 +73,8 @@ class Stamper:
         self._wall_clock = wall_clock
         self._term = 0  # the term of the last stamp
         self._stamp = Stamp(0.0, 0.0, 0.0, 0)
-        self._last = self._second = 0.0  # when the last write was appended, and when its second began
+        self._last = 0.0  # when the last write was appended
+        self._second = 0.0  # when the second of that write began
 
     def __call__(self, command: bytes, term: int) -> bytes:
         """Return a command as it is to be appended in this term."""

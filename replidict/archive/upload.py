@@ -379,7 +379,8 @@ class Uploader:
         name = name.replace(".", f"-{self._tag(index)}.")
         with self._request(size):
             self._part.write(name, content)
-        self._sizes[name] = self._intact_sizes[name] = size
+        self._sizes[name] = size
+        self._intact_sizes[name] = size
         self._written.add(name)
         self._damaged.discard(name)
         added = listing([name])

@@ -200,7 +200,8 @@ class _FileSystem:
         try:
             if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
                 self._disconnect()
-            self._opened = files, root = self._opened or self._connect()
+            self._opened = self._opened or self._connect()
+            files, root = self._opened
             yield files, root
             if self.protocol in S3 and not threading.main_thread().is_alive():
                 import asyncio
@@ -305,7 +306,8 @@ class RemoteFolder(ArchivePlace):
     @override
     def write(self, name: str, content: bytes | Path) -> None:
         with self._system.opened() as (files, root):
-            first = target = f"{root}{self._folder}/{name}"
+            first = f"{root}{self._folder}/{name}"
+            target = first
             if self._system.protocol not in OBJECT_STORES:
                 files.makedirs(target.rpartition("/")[0], exist_ok=True)
                 first = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"

@@ -23,7 +23,9 @@ class ValueFile:
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
-        self._end = self._most = self._in_memory = 0
+        self._end = 0
+        self._most = 0
+        self._in_memory = 0
         self._works = hasattr(os, "pread")
 
     def make_item(self, key: StoredKey, value: bytes, revision: int, position: int) -> Item:

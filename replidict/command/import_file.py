@@ -108,7 +108,8 @@ class Checked:
         to a stream or a queue. With a token, some keys count as several."""
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
-        size = keys = 0
+        size = 0
+        keys = 0
         rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
         for key, value, ttl, job, wall_ms in rows:
             if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
@@ -204,7 +205,8 @@ def _check(
 def _write(client: Client, checked: Checked) -> int:
     """Write all entries, and return the revision of the last write. If a write fails, the error says how many entries
     were written before it."""
-    revision = written = 0
+    revision = 0
+    written = 0
     try:
         with progress("Writing") as show:
             for batch in checked.batches(has_token=client.has_token):

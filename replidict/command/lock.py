@@ -245,7 +245,8 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
     """Follow the rules until the command has ended, and return its exit status as a shell reports it."""
     if sys.platform == "win32":
         raise NotImplementedError
-    was_terminated = was_told_to_stop = False
+    was_terminated = False
+    was_told_to_stop = False
     for_leftovers: Iterator[int] | None = None
     running_at = clock()
     while True:

@@ -57,7 +57,10 @@ class ProcessGroup:
         self._status: int | None = None
         self._deadline = 0.0
         self._stopped_by: int | None = None
-        self._is_gone = self._spares_daemons = self._has_sent_sigint = self._ended_with_terminal = False
+        self._is_gone = False
+        self._spares_daemons = False
+        self._has_sent_sigint = False
+        self._ended_with_terminal = False
         self._terminated: set[int] = set()
         with ExitStack() as stack:
             self._terminal: int | None = None

@@ -210,7 +210,8 @@ class ReplidictJobStore(BaseJobStore):
         while self._watch is not None and self._watching is not None and self._watching.is_alive():
             self._watch.close()
             self._watching.join(1.0)  # then close again, because the thread may just have opened another watch
-        self._watch = self._watching = None
+        self._watch = None
+        self._watching = None
         if self._arguments:
             self._d.close()
             self._open = False
@@ -224,11 +225,13 @@ class ReplidictJobStore(BaseJobStore):
                             self._wake()
                         return
                     # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
-                    self._watch = watch = self._d.watch(prefix=self._prefix, resync=True)
+                    watch = self._d.watch(prefix=self._prefix, resync=True)
+                    self._watch = watch
                 except ReplidictError as error:
                     if isinstance(error, ClosedError) or self._arguments.get("connect") is None:
                         raise
-                    self._watch = watch = self._reconnect()
+                    watch = self._reconnect()
+                    self._watch = watch
                 self._wake()
         except ClosedError:
             pass

@@ -107,7 +107,8 @@ class ReplidictCache(BaseCache):
         self._location = None  # the directory, for errors; they must not show a URL, which may contain a secret
         try:
             options = settings_of(location, params.get("OPTIONS", {}))
-            self._location = path = options.pop("path")
+            path = options.pop("path")
+            self._location = path
             super().__init__({**params, "OPTIONS": options})
             self._pickles = RedisSerializer() if options.get("pickle") else None
             self._prefixes = _prefixes_under(options.get("prefix"))

@@ -121,7 +121,8 @@ class ReplidictDCS(AbstractDCS):
             raise ReadTimeout("not connected yet: check that the members are reachable")
         try:
             if (d := self._dict) is None:
-                d = self._dict = open_dict(**self._arguments, timeout=left())
+                d = open_dict(**self._arguments, timeout=left())
+                self._dict = d
                 d.on_stop(lambda _: self.close())
                 if not self._ctl:
                     threading.Thread(target=self._wake, args=(d,), name="replidict-patroni", daemon=True).start()

@@ -72,10 +72,13 @@ class Congestion:
         """The time until which the process counts as behind, unless another batch is confirmed first (rule 3)."""
         self.round_trip = 0.0
         """The latency of the command that opened the session, or of a later one that was faster."""
-        self._base_latency = self._fastest = inf
+        self._base_latency = inf
+        self._fastest = inf
         self._latencies = deque([0.0] * SAMPLES, SAMPLES)
         self._expected = 0.0
-        self._sent_at = self._behind_since = self._dropped_at = -inf
+        self._sent_at = -inf
+        self._behind_since = -inf
+        self._dropped_at = -inf
 
     def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float, timeout: float) -> None:
         """Learn from a batch that has just been confirmed. `queued_since` is when the oldest queued write was made,

@@ -167,7 +167,8 @@ class DictCopy(ABC):
         self.statistics = Statistics(consensus.clock)
         self.proposals = Proposals(consensus, options, wake, level, self.statistics, self.slow_link)
         self.reads = Reads(consensus, machine.coordination, wake)
-        self.gil = gil = GilMonitor(options.switch_interval)
+        gil = GilMonitor(options.switch_interval)
+        self.gil = gil
         self.leases = HeldLeases(consensus, machine, self.proposals, lambda: gil.wait)
         self.locks = LockRequests(consensus, machine, self.proposals, self.leases)
         self.step_end = StepEnd()
@@ -504,13 +505,15 @@ class DictCopy(ABC):
         """Whether a write or a linearizable read has been under way since this method was last called."""
         called = self.proposals.called or self.reads.called
         if called:
-            self.proposals.called = self.reads.called = False
+            self.proposals.called = False
+            self.reads.called = False
         return called
 
     def become_read_only(self, why: str) -> None:
         """Fail all writes, linearizable reads and leases from now on, because the node's files were lost. Plain reads
         continue."""
-        self.read_only = error = StorageError(why)
+        error = StorageError(why)
+        self.read_only = error
         self.proposals.stop(error)
         self.reads.become_read_only(error)
         self.leases.stop(why)

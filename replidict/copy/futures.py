@@ -207,7 +207,9 @@ class Futures:
         except RuntimeError as error:
             raise NotCommitted(f"this write was not sent: no thread can be started for futures: {error}") from error
         future = _WriteFuture(self, operation, size, seconds, d)
-        future.offset = self._offset = offset = self._offset + size + FUTURE_BYTES
+        offset = self._offset + size + FUTURE_BYTES
+        future.offset = offset
+        self._offset = offset
         assert future.write is not None
         self.copy.proposals.submit(future.write)
         self._under_way.append(future)

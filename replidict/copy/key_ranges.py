@@ -204,7 +204,8 @@ def _index(machine: StateMachine) -> KeyIndex | None:
         try:
             index = machine.key_index
             if index is None or not index.filled:
-                index = machine.key_index = KeyIndex()
+                index = KeyIndex()
+                machine.key_index = index
                 index.fill(machine.copy())
         finally:
             _fillers.discard(me)

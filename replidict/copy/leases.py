@@ -191,7 +191,8 @@ class HeldLeases:
                 self.revoke(lease, "it could not be granted")
             done()
 
-        lease.asked = write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
+        write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
+        lease.asked = write
         self._held[lease.id] = lease
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases

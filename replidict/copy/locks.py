@@ -267,7 +267,8 @@ class LockRequests:
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
         operation, size = spec.operation(request.number, request.lease.id, wait, self)
-        request.asked = write = Write(operation, size, MethodType(self._answered, request))
+        write = Write(operation, size, MethodType(self._answered, request))
+        request.asked = write
         self._proposals.submit(write, is_call=not wait, later=later)
 
     @property

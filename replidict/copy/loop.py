@@ -41,7 +41,8 @@ class Waker:
     """A pipe through which any thread can wake the node's thread."""
 
     def __init__(self) -> None:
-        self.sleeping = self.woken = False
+        self.sleeping = False
+        self.woken = False
         self._ends: tuple[PipeEnd, PipeEnd] | None = None
 
     def listen(self, poller: Poller) -> None:
@@ -100,7 +101,8 @@ class CopyThread(OwnThread):
         self._ending = ending
         self._ended = ended
         self._check = check
-        self._stopping = self._abandoned = False
+        self._stopping = False
+        self._abandoned = False
         self.turns = 0
         """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
         self.sample: Callable[[], Sample | None] = lambda: None

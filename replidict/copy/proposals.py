@@ -136,7 +136,8 @@ class Write:
             self.level = operation.needed_level()
         self.result: cmd.Result = None
         self.error: ReplidictError | None = None
-        self.sent = self.answered = False
+        self.sent = False
+        self.answered = False
         self.since = 0.0
         self.abandoned = False
         self.before: Write | None = None
@@ -251,7 +252,8 @@ class Proposals:
         """Set by each write that `is_call`, and reset by `DictCopy.has_new_calls`."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
-        self.doubt = self.settled = object()
+        self.doubt = object()
+        self.settled = self.doubt
         """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
         the outcome of all such writes is final, a read sets `settled` to that object."""
         self.intercept: Callable[[Write], bool] | None = None
@@ -559,7 +561,9 @@ class Proposals:
         """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
-        size = level = work = 0
+        size = 0
+        level = 0
+        work = 0
         self._was_full = False
         sheds = self._in_flight and self.is_overloaded
         while self._queue:
@@ -707,7 +711,8 @@ class Proposals:
         """
         batches = list(self._in_flight.values())
         self._in_flight.clear()
-        self._session = self._nonce = None
+        self._session = None
+        self._nonce = None
         self._unacknowledged = []
         for batch in reversed(batches):
             if batch.snapshots != self._snapshots:

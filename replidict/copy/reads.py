@@ -45,7 +45,8 @@ class Read:
         self.done = done
         self.applied = applied
         self.error: ReplidictError | None = None
-        self.abandoned = self.answered = False
+        self.abandoned = False
+        self.answered = False
         self.cluster_ms = 0
         """The time up to which expiry must take effect before this read continues, or 0 if that is not known yet."""
 

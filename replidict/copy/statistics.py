@@ -81,7 +81,8 @@ class _Interval:
 
     def __init__(self, number: int, revision: int) -> None:
         self.number = number
-        self.before = self.after = revision
+        self.before = revision
+        self.after = revision
         self.took: dict[int, int] = {}
 
 

@@ -94,7 +94,8 @@ def _count(
             if len(recent) >= KEYS_PER_BUCKET:
                 yield from _sharing_gil(recent.values())
                 recent.clear()
-            group = recent[prefix] = _Group(0, pack_text(prefix), 0)
+            group = _Group(0, pack_text(prefix), 0)
+            recent[prefix] = group
         size = weigh_key(item.stored_key) + len(item.value)
         if item.position in expiring:
             size += expiry_bytes

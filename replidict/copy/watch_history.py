@@ -223,9 +223,12 @@ class History:
 
     def __init__(self, machine: StateMachine, most_entries: int, most_bytes: int) -> None:
         """The history is empty at first, and begins after the current revision of `machine`."""
-        self.oldest = self.newest = self.announced = machine.revision
-        """Three revisions. The history contains the changes after `oldest`, up to and including `newest`. All watchers
-        affected by changes up to `announced` have been woken, or will be at the end of this step."""
+        self.oldest = machine.revision
+        """The history contains the changes after this revision."""
+        self.newest = machine.revision
+        """The history contains the changes up to and including this revision."""
+        self.announced = machine.revision
+        """All watchers affected by changes up to this revision have been woken, or will be at the end of this step."""
         self.waiters = Waiters()
         self.copying = 0
         """How many of the open taps are not watches."""
@@ -234,8 +237,10 @@ class History:
         self.most_bytes = most_bytes
         """If this is lowered, the next change drops what no longer fits."""
         self._pieces: dict[int, _Piece] = {}  # by number
-        self._first = self.end = 0  # the numbers of the oldest piece and of the next one to add
-        self._entries = self._bytes = 0
+        self._first = 0  # the number of the oldest piece
+        self.end = 0  # the number of the next piece to add
+        self._entries = 0
+        self._bytes = 0
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -305,7 +310,8 @@ class History:
                 changes = changes[1:]
             if changes:
                 self.keep(changes if type(changes) is Removal else tuple(changes))
-        self.newest = self.announced = revision
+        self.newest = revision
+        self.announced = revision
 
     def keep(self, changes: Sequence[KeyChange]) -> None:
         """Add changes as one or more pieces, and find the affected watchers."""
@@ -356,9 +362,11 @@ class History:
     def _drop_all(self, revision: int) -> None:
         """Drop everything up to `revision`. This skips one piece number, so that waiting cursors notice the gap."""
         self.oldest = revision  # rule 2
-        self._first = self.end = self.end + 1
+        self._first = self.end + 1
+        self.end = self._first
         self._pieces = {}
-        self._entries = self._bytes = 0
+        self._entries = 0
+        self._bytes = 0
 
     def _announce_loss(self) -> None:
         self.waiters.settle()

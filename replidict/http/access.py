@@ -176,7 +176,8 @@ class Guard:
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            caller = scope[_CALLER] = Caller(self._dict, self._log, self._responses, await self._authenticate(scope))
+            caller = Caller(self._dict, self._log, self._responses, await self._authenticate(scope))
+            scope[_CALLER] = caller
             if route_of(path := path_of(scope)) not in TOKEN_ROUTES and _has_route(scope):
                 caller.check(Touch("cluster", f"use the path {brief(path)}"))
             caller.check_room()

@@ -76,14 +76,19 @@ class CoordinationState:
         self.limit = sys.maxsize
         """The size of a piece at the cluster's feature level."""
         self._budget = self.limit
-        self._has_level_4 = self._has_level_5 = self._has_level_6 = False
+        self._has_level_4 = False
+        self._has_level_5 = False
+        self._has_level_6 = False
         self.load({}, LoadedDeadlines(), {})
 
     def use_level(self, level: int) -> None:
         """Follow the rules of this feature level."""
-        self._has_level_4 = self.queues.has_level_4 = level >= 4
-        self._has_level_5 = self.queues.has_level_5 = level >= 5
-        self._has_level_6 = self.queues.has_level_6 = level >= 6
+        self._has_level_4 = level >= 4
+        self.queues.has_level_4 = self._has_level_4
+        self._has_level_5 = level >= 5
+        self.queues.has_level_5 = self._has_level_5
+        self._has_level_6 = level >= 6
+        self.queues.has_level_6 = self._has_level_6
         self.limit = PIECE if level >= 4 else sys.maxsize
 
     @property

@@ -181,7 +181,8 @@ class StateDigest:
         for number, session in self._changed_sessions.items():
             self._others -= self._sessions.pop(number, 0)
             if session is not None:
-                self._sessions[number] = hashed = session_hash(number, session)
+                hashed = session_hash(number, session)
+                self._sessions[number] = hashed
                 self._others += hashed
         self._changed_sessions = {}
         self._settle_system_rows()

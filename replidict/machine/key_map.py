@@ -359,7 +359,8 @@ class KeyMap:
         self.key_index: KeyIndex | None = None
         """The sorted keys, or None until a page of keys is requested."""
         self.key_runs = KeyRuns(self.items)
-        self.revision = self.settled = 0
+        self.revision = 0
+        self.settled = 0
         self.applied_index = 0
         self.coordination = CoordinationState(self.remove_all)
         self._digest = StateDigest()
@@ -469,7 +470,8 @@ class KeyMap:
         self.plain = tuple not in map(type, items)
         self.settled = -1
         self._replace_items(items)
-        self.revision = self.settled = revision
+        self.revision = revision
+        self.settled = revision
         self.next_position = next_position
 
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
@@ -706,7 +708,8 @@ class KeyMap:
         if len(self.items) > INDEX_COST**2:
             index = self.key_index
             if index is None:
-                index = self.key_index = KeyIndex(self.items)
+                index = KeyIndex(self.items)
+                self.key_index = index
             index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
 
     def few_in(self, keys: KeyRange) -> list[str] | None:

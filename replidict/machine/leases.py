@@ -216,7 +216,8 @@ class LeaseTable:
         """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
         found = list(filter(self.expiring.__contains__, positions))
         for position in paced(found):
-            self.orphans[position] = expiring = self.expiring[position]
+            expiring = self.expiring[position]
+            self.orphans[position] = expiring
             if expiring.lease_id != NO_LEASE:
                 del self.open[expiring.lease_id].keys[position]
         self._clock.keys.remove_all(paced(found))

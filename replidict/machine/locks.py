@@ -79,8 +79,10 @@ class LockTable:
         self.by_name: dict[str, LockRecord] = {}
         self.token = 0
         """The largest token so far."""
-        self.holders = self.waiters = 0
-        """How many requests hold a lock, and how many wait for one."""
+        self.holders = 0
+        """How many requests hold a lock."""
+        self.waiters = 0
+        """How many requests wait for a lock."""
         self._of_lease: dict[int, dict[int, str]] = {}  # `_of_lease[lease][request]` is the name of the lock
         self._clock = clock
         self._dirty = dirty

@@ -208,7 +208,8 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
             op = write.operation
             series = queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
             number, key = next_entry(keys, op.prefix, series, pending)
-            pending[key] = item = keys.make_item(None, key, encode_key(key), op.value)
+            item = keys.make_item(None, key, encode_key(key), op.value)
+            pending[key] = item
             if isinstance(op, cmd.PutJob):
                 _add_job(keys, op, series, number, item.position)
                 continue

@@ -354,7 +354,9 @@ class QueueTable:
         self.taken_away: OrderedDict[int, str] = OrderedDict()
         """The last requests that lost their job although their lease was open, each with the reason. This is not part
         of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
-        self.has_level_4 = self.has_level_5 = self.has_level_6 = False
+        self.has_level_4 = False
+        self.has_level_5 = False
+        self.has_level_6 = False
         self._clock = clock
         self._dirty = dirty
         self._requests = requests
@@ -664,7 +666,8 @@ class QueueTable:
         if not waiting:
             self._free.pop(prefix, None)
         elif len(free) > 2 * waiting:
-            self._free[prefix] = kept = [rank for rank in free if rank & _POSITION in self.jobs]
+            kept = [rank for rank in free if rank & _POSITION in self.jobs]
+            self._free[prefix] = kept
             heapq.heapify(kept)
 
     def _first_free(self, prefix: str) -> int | None:
@@ -761,7 +764,10 @@ class QueueTable:
         self.indexes[job.prefix].running.remove(job.number)
         if job.due:
             self._clock.jobs.set(position, None)
-        job.due = job.request = job.lease = job.max_attempts = 0
+        job.due = 0
+        job.request = 0
+        job.lease = 0
+        job.max_attempts = 0
         job.reserved = False
         job.tried = ()
 

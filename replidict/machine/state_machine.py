@@ -96,7 +96,8 @@ class LoadedState:
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
         self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
-        self.deadlines = deadlines = LoadedDeadlines()
+        deadlines = LoadedDeadlines()
+        self.deadlines = deadlines
         known = replaces.coordination.leases.expiring if replaces else {}
         self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
         self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
@@ -177,7 +178,8 @@ class StateMachine(KeyMap):
 
     def skip_to(self, revision: int) -> None:
         """Set the revision. The next change gets `revision + 1`. Call `take_changes` first."""
-        self.revision = self.settled = revision
+        self.revision = revision
+        self.settled = revision
         self._changes = Changes()
         self.digest()
 
@@ -372,7 +374,8 @@ class StateMachine(KeyMap):
             replies = (*[reply for reply in session.replies if reply[0] > batch.acknowledged], *replies)
         session = Session(batch.sequence, index, replies)
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
-        self.sessions[batch.session] = self._changes.sessions[batch.session] = session
+        self.sessions[batch.session] = session
+        self._changes.sessions[batch.session] = session
         if token_id is not None:
             self._limit_results(token_id, batch.session)
         return results
@@ -381,7 +384,9 @@ class StateMachine(KeyMap):
         """Open a session. If there are too many, close the least recently used one that has the same token, or none."""
         tokens = self.coordination.tokens
         tokens.forget_session(index)
-        self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
+        session = Session(0, index, ())
+        self.sessions[index] = session
+        self._changes.sessions[index] = session
         if token_id is None:
             while len(self.sessions) - len(tokens.owners) > outcomes.max_sessions(self.level):
                 self._close_session(next(each for each in self.sessions if each not in tokens.owners))
@@ -533,7 +538,8 @@ class StateMachine(KeyMap):
             len(session.replies) > 1 and _kept_by(session) > guard.RESULT_BYTES_MAX
         ):
             session = Session(session.sequence, session.used, session.replies[1:])
-        self.sessions[latest] = self._changes.sessions[latest] = session
+        self.sessions[latest] = session
+        self._changes.sessions[latest] = session
         sizes[latest] = _kept_by(session)
         if (excess := sum(sizes.values()) - guard.RESULT_BYTES_MAX) > 0:
             for other in sorted(sizes.keys() - {latest}, key=self._last_use):

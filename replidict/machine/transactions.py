@@ -216,7 +216,8 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if present is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
         if value is not None:
-            pending[key] = item = keys.make_item(present, key, encoded, value, keeps)
+            item = keys.make_item(present, key, encoded, value, keeps)
+            pending[key] = item
             if expiring is not None:
                 wall_ms = expiring.wall_ms if type(expiring) is cmd.DatedPut else 0
                 leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)

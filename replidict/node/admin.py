@@ -116,7 +116,8 @@ class ClusterAdmin:
         deadline = clock() + seconds
         lost = False
         why = NO_LEADER
-        answer = named = None
+        answer = None
+        named = None
 
         def request() -> Change | None:
             nonlocal named

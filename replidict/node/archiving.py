@@ -90,12 +90,15 @@ class Archiving(HelperThread):
         self._fill_at = inf
         self._lag_logged_at = -inf
         self._problem: str | None = None  # why the last job has failed
-        self._archived = self._gap = self._needs_log_after = 0  # as in `Archived`
+        self._archived = 0  # as in `Archived`
+        self._gap = 0
+        self._needs_log_after = 0
         self._gap_tried = 0  # written by the worker
         self._finished: Latch | None = None
         self._has_begun_last_job = False
         self._row_changes = 0
-        self._opened_at = self._looked_at = clock()
+        self._opened_at = clock()
+        self._looked_at = self._opened_at
         self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
         self._pending: deque[_Pending] = deque()
         history.keep_after("archive", 0)
@@ -126,7 +129,8 @@ class Archiving(HelperThread):
         if not self.begun or self._stopping.is_set:
             return
         if (finished := self._finished) is None or finished.is_set:  # else another thread is closing the node, too
-            self._finished = finished = Latch()
+            finished = Latch()
+            self._finished = finished
         self._wakes.put(None)
         if self._stopping.is_set or finished.wait(FINISH_WITHIN):
             return

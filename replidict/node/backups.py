@@ -310,7 +310,8 @@ class Automatic(HelperThread):
         self._directory = directory / SNAPSHOTS
         self._retain = retain
         self._ids = node_ids(store.identity, store.recovered)
-        self._not_before = self._no_extra_before = -inf
+        self._not_before = -inf
+        self._no_extra_before = -inf
         self._complained = False
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._wants_extra: Callable[[], bool] = lambda: False

@@ -103,7 +103,8 @@ class ClockKeeper:
             self._tick()
 
     def _tick(self) -> None:
-        self._ticked = now = self.now()
+        now = self.now()
+        self._ticked = now
         self._engine.replicated_log.append(cmd.encode(cmd.Tick(now)))
         self._tick_index = self._engine.log.last_index
         if self._machine.coordination.clock.is_due(now):

@@ -256,7 +256,8 @@ class LocalHistory:
         self._advance(entries[-1].index)
 
     def _advance(self, index: int) -> None:
-        self._written = self._store.kept_after[_KEEPER] = index
+        self._written = index
+        self._store.kept_after[_KEEPER] = index
 
     def _complain(self, why: str) -> None:
         if not self._has_failed:

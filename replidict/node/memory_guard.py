@@ -71,8 +71,10 @@ class MemoryGuard:
         self._name = name
         self._memory = memory
         self._measure = measure
-        self._margin = self._least_left = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
-        self._due = self._release_due = -inf
+        self._margin = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
+        self._least_left = self._margin
+        self._due = -inf
+        self._release_due = -inf
         self._peak = 0  # the largest size of the dict since its shrinking last lifted a refusal
         self.is_short = False
         """Whether the caches must be small (rule 1)."""

@@ -141,7 +141,8 @@ class RaftNode(DictCopy, EngineListener):
         """Called when a snapshot has replaced the state and the log."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
-        self._timers_due = self._full_step_due = -inf
+        self._timers_due = -inf
+        self._full_step_due = -inf
         self._calls_seen = 0
         self._refusals = LogThrottle(self.engine.address)
         self._discovers = bool(arguments.get("voter_count"))
@@ -533,7 +534,8 @@ class RaftNode(DictCopy, EngineListener):
     def _step_read_only(self) -> None:
         engine = self.engine
         engine.transport.tick(engine.clock())
-        engine.needs_full_step = engine.needs_replication = False
+        engine.needs_full_step = False
+        engine.needs_replication = False
         self._timers_due = engine.clock() + LONGEST_PAUSE
         self._answer_calls()
         for feed in self.after_step:
@@ -557,7 +559,8 @@ class RaftNode(DictCopy, EngineListener):
         if self.read_only is not None:
             busy = self._calls or engine.needs_full_step or engine.needs_replication
             return -inf if busy else min(self._timers_due, engine.transport.due)
-        self._full_step_due = due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
+        due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
+        self._full_step_due = due
         if (
             self.proposals.waiting
             or self._calls

@@ -378,7 +378,8 @@ def in_commands(
     if size <= min(most, most_keys):  # no key weighs more than its bytes
         yield encoded, size
         return
-    size = keys = 0
+    size = 0
+    keys = 0
     for end, (key, value) in enumerate(encoded):
         length = len(key) + len(value) + more
         weight = weight_of(key)

@@ -175,7 +175,8 @@ def with_sums(
             default = DEFAULT_CODEC.decode(write.default)
             key = decode_key(write.key)
             total = added(key, so_far[where], by, default, values)
-            each = write = cmd.Rewrite(write.key, values.encode(total, key))
+            each = cmd.Rewrite(write.key, values.encode(total, key))
+            write = each
         so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
         writes.append(each)
     return replace(asked, checks=checks, writes=writes)
@@ -203,9 +204,11 @@ Keyed: TypeAlias = cmd.Put | cmd.Add | cmd.CompareAndSet | cmd.Replace
 Written = TypeVar("Written", bound=Keyed)
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
-EXPIRING_BYTES = CHECKED_BYTES = 32
-"""The overhead of a write in a transaction, in bytes, on top of its key and value. `EXPIRING_BYTES` is for its ttl and
-lease, and `CHECKED_BYTES` for the check of its key."""
+EXPIRING_BYTES = 32
+"""What the ttl and the lease of a write add to a transaction, in bytes."""
+
+CHECKED_BYTES = 32
+"""What the check of a key adds to a transaction, in bytes, on top of the key."""
 
 
 class Modifiers(NamedTuple):

@@ -253,7 +253,8 @@ class Reverting:
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
         most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
         part: list[Deviation] = []
-        size = keys = 0
+        size = 0
+        keys = 0
         for each in self.differences:
             length = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + (len(each.then.value) if each.then else 0)
             weight = weight_of(each.key)  # so that a token may send each part

@@ -223,7 +223,9 @@ class Autopilot:
         self.closing = False
         """Whether this node has told the members that it is closing."""
         self._leader_knows = False
-        self._check_at = self._observed_at = self._transfer_at = -inf
+        self._check_at = -inf
+        self._observed_at = -inf
+        self._transfer_at = -inf
         self._commits: deque[tuple[float, int]] = deque()  # (time, commit index) of the leader's recent checks
         self._due = 0  # a member that lacks this entry does not keep up
         self._callbacks: dict[str, _Callback] = {}
@@ -416,7 +418,8 @@ class Autopilot:
                 return f"{waiting} removes that member first, for which a majority of the other voters must answer"
         if callback is None or (callback.call.done() and now >= callback.began + CALL_AGAIN):
             obstacle = f"{waiting} is checking who runs at that address" if callback is None else callback.obstacle
-            callback = self._callbacks[address] = _Callback(self._node_id_at(address), now, obstacle)
+            callback = _Callback(self._node_id_at(address), now, obstacle)
+            self._callbacks[address] = callback
         return callback.obstacle
 
     # -- logging ------------------------------------------------------------------------------------------------------

@@ -76,7 +76,9 @@ class DigestComparison:
         """Forget the other members' digests, because this node has become leader or has stepped down."""
         self._comparisons.clear()
         self._asked.clear()
-        self.latest = self.wanted = self.answer = None
+        self.latest = None
+        self.wanted = None
+        self.answer = None
         self._next = -inf
         self.differing = frozenset()
 
@@ -94,7 +96,8 @@ class DigestComparison:
         due = self._next if self._quick_at == now else max(self._next, self._quick_at + DELAY)
         if now >= due and (self.latest is None or state.last_applied > self.latest.index):
             self._next = now + INTERVAL
-            self.latest = mine = DigestAt(state.last_applied, self._digest())
+            mine = DigestAt(state.last_applied, self._digest())
+            self.latest = mine
             for peer in state.peers.values():
                 # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later
                 # entries, it can't compute the digest at this index any more.

@@ -68,7 +68,8 @@ class Elections:
         self.is_held_back = False
         """Set while this founder must not found its cluster. It is independent of `abstain`, so neither lifts the
         other."""
-        self._hurried_until = self._busy_at = -inf
+        self._hurried_until = -inf
+        self._busy_at = -inf
         self._deadline = state.clock()
         if self._has_others():
             self._restart_timer()
@@ -130,7 +131,9 @@ class Elections:
     def on_leader_message(self) -> None:
         """Restart the election timer, because a message from the current leader has arrived."""
         state = self._state
-        self._heard_leader_at = self._led_at = now = state.clock()
+        now = state.clock()
+        self._heard_leader_at = now
+        self._led_at = now
         self._hurried_until = -inf
         self._deadline = now + state.options.election_timeout * (1 + state.rng.random())
 
@@ -419,7 +422,8 @@ class Superseded:
     def __init__(self, state: RaftState, elections: Elections) -> None:
         self._state = state
         self._elections = elections
-        self._notified_at = self._since = -inf
+        self._notified_at = -inf
+        self._since = -inf
 
     def on_notice(self, notice: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.

@@ -87,7 +87,8 @@ class Engine:
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         """`machine` must already contain the state from `store`. The last five arguments are those of `Autopilot`."""
-        self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
+        state = RaftState(store, options, clock, rng, snapshot_directory, listener)
+        self.state = state
         self.machine = machine
         self.listener = listener
         self.store = state.store
@@ -109,8 +110,10 @@ class Engine:
         self.transport = transport(self, Node(self.address), set())
         self.transport.setOnNodeConnectedCallback(self.on_connected)
         self.transport.setOnNodeDisconnectedCallback(self.on_disconnected)
-        self.outbox = outbox = Outbox(state, self.transport)
-        self.replicated_log = log = ReplicatedLog(state, self.transport)
+        outbox = Outbox(state, self.transport)
+        self.outbox = outbox
+        log = ReplicatedLog(state, self.transport)
+        self.replicated_log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
         self.keep_alive = KeepAlive(state, outbox, self.elections)
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
@@ -256,7 +259,8 @@ class Engine:
             self.before_applying(entries[-1].index, entries[-1].term)
         for entry in entries:
             outcome = machine.apply(entry.index, entry.command)
-            index = state.last_applied = entry.index
+            index = entry.index
+            state.last_applied = index
             if outcome is not None:
                 self.listener.on_outcome(outcome)
             if index < last and machine.has_many_changes:
@@ -382,7 +386,8 @@ class Engine:
         """Called when a connection to a peer has opened."""
         peer = self.peers.get(node.id)
         if peer is not None:
-            self.needs_full_step = self.links.changed = True
+            self.needs_full_step = True
+            self.links.changed = True
             peer.on_connected()
             if self.state.is_leader:
                 # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
@@ -392,7 +397,8 @@ class Engine:
 
     def on_disconnected(self, node: Node) -> None:
         """Called when the connection to a peer has ended."""
-        self.needs_full_step = self.links.changed = True
+        self.needs_full_step = True
+        self.links.changed = True
         if (peer := self.peers.get(node.id)) is not None:
             self.addresses.on_disconnected(peer)
             peer.on_disconnected()

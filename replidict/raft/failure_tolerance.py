@@ -26,8 +26,11 @@ class FailureTolerance:
         self._links = links
         # A voter keeps up if it has the entries up to `_required`. That was the commit index between one and two
         # election timeouts ago, or when this node became the leader.
-        self._required = self._required_next = self._term = 0
-        self._noted_at = self._counted_at = -inf
+        self._required = 0
+        self._required_next = 0
+        self._term = 0
+        self._noted_at = -inf
+        self._counted_at = -inf
         self._has_room = True
 
     def tick(self) -> None:
@@ -39,7 +42,8 @@ class FailureTolerance:
         if self._term != state.term:
             self._term = state.term
             self._required_next = max(state.commit_index, 1)
-            self._noted_at = self._counted_at = -inf
+            self._noted_at = -inf
+            self._counted_at = -inf
         if now - self._noted_at >= state.options.election_timeout:
             self._required = self._required_next
             self._required_next = state.commit_index

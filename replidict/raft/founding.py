@@ -99,7 +99,9 @@ class Newcomer:
         self._proposing = False
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
         self._found_in: dict[str, int] = {}  # the round in which each address last answered
-        self._rounds = self._joins = self._deferred = 0
+        self._rounds = 0
+        self._joins = 0
+        self._deferred = 0
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
         self.in_conflict: list[str] = []

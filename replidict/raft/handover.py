@@ -151,7 +151,9 @@ class Handover:
         self._last_commit_at = -inf
         self._disk_share = 0.0  # the share of time spent in commits, as a moving average over `STEADY` seconds
         self._closing = False
-        self._check_at = self._retry_at = self._rest_until = -inf
+        self._check_at = -inf
+        self._retry_at = -inf
+        self._rest_until = -inf
         self._handovers = 0  # how many recent handovers this node knew of when it last handed over, with its own
         self._leads = False  # as of the last tick
         self._losses = 0  # how often this node has recently lost leadership without handing over (rule 5)
@@ -196,7 +198,8 @@ class Handover:
         self._leads = state.is_leader
         if now >= self._check_at:
             self._check_at = now + CHECK_EVERY
-            state.fitness = own = self._fitness(now)
+            own = self._fitness(now)
+            state.fitness = own
             if state.is_leader and state.peers and state.committed_in_term and self._transfer.target is None:
                 self._consider(own, now)
             else:
@@ -204,7 +207,8 @@ class Handover:
             self._committed = state.commit_index
 
     def _on_handed_over(self, now: float) -> None:
-        self._check_at = self._retry_at = -inf
+        self._check_at = -inf
+        self._retry_at = -inf
         if self._begun_for not in _PRIORITIES:
             known = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
             before = min(max([self._handovers, *known]), MOST_DOUBLINGS)

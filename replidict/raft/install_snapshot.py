@@ -115,7 +115,8 @@ class InstallSnapshot:
             self._make()
             return
         peer.snapshot_sending = _name(current)
-        peer.snapshot_offset = peer.snapshot_acked = 0
+        peer.snapshot_offset = 0
+        peer.snapshot_acked = 0
         self._send_pieces(peer)
 
     def _make(self) -> None:
@@ -323,7 +324,8 @@ class InstallSnapshot:
             self.forget_incoming()
             self._state.store.measure(message.total_bytes)  # the history gives way
             spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
-            incoming = self._incoming = _Incoming(peer, message, self._directory / INCOMING)
+            incoming = _Incoming(peer, message, self._directory / INCOMING)
+            self._incoming = incoming
         incoming.peer = peer
         if incoming.checking is not None:
             return  # the file is complete; the answer is sent once the snapshot is installed

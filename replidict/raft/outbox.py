@@ -241,6 +241,7 @@ class ReplicatedLog:
                 peer.on_disconnected()
                 self._network.dropNode(peer.node)
         for address in sorted(wanted - state.peers.keys()):
-            peer = state.peers[address] = Peer(address)
+            peer = Peer(address)
+            state.peers[address] = peer
             peer.reset(state.log.last_index + 1, state.clock())
             self._network.addNode(peer.node)

@@ -220,10 +220,12 @@ class ReadIndex:
         elif not state.committed_in_term or state.last_applied < state.commit_index:
             self.fresh_as_of = -inf
         elif state.configurations.current.voters == {state.address}:
-            self.lease_until = self.fresh_as_of = inf
+            self.lease_until = inf
+            self.fresh_as_of = inf
         else:
             confirmed = self._rounds.confirmed_at if state.term == self._term else -inf
-            self.fresh_as_of = fresh = max(confirmed, self._replication.rounds.confirmed_at)
+            fresh = max(confirmed, self._replication.rounds.confirmed_at)
+            self.fresh_as_of = fresh
             if fresh > self._latest[1]:
                 self._latest = (state.commit_index, fresh)  # remains valid after this node steps down
             if state.options.lease_reads and self._lease_ended_in != state.term:

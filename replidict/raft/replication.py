@@ -166,7 +166,8 @@ class Replication:
         prev_index = peer.next_index - 1
         prev_term = state.log.term_at(prev_index)
         if prev_term is None or peer.snapshot_sending is not None:
-            prev_index = prev_term = 0  # skip the log consistency check
+            prev_index = 0  # skip the log consistency check
+            prev_term = 0
         self._send(peer, prev_index, prev_term, [], now)
         peer.sent_at = now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
 

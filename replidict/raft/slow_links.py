@@ -89,7 +89,8 @@ class SlowLinks:
             return set()
         slowdown = self._slowdown
         if slowdown is None or slowdown.term != state.term or now >= slowdown.late_at + CALM:
-            slowdown = self._slowdown = _Slowdown(state.term, now)
+            slowdown = _Slowdown(state.term, now)
+            self._slowdown = slowdown
         slowdown.late_at = now
         for address, peer in state.peers.items():
             slowdown.most_in_flight[address] = max(slowdown.most_in_flight.get(address, 1), peer.in_flight_bytes)

@@ -53,7 +53,8 @@ class RoundTrip:
 
     def __init__(self) -> None:
         self.is_wanted = False  # whether to time the next message that begins a round
-        self.round = self._sent_at = inf  # of the message that is being timed
+        self.round = inf  # of the message that is being timed
+        self._sent_at = inf
         self._last: float | None = None
         self.late_since: float | None = None
         self.late_at = -inf
@@ -69,7 +70,8 @@ class RoundTrip:
     def stop(self, now: float) -> None:
         """Record that the peer has answered that round."""
         self._last = now - self._sent_at
-        self.round = self._sent_at = inf
+        self.round = inf
+        self._sent_at = inf
 
     def seconds(self, now: float) -> float | None:
         """Return the last round trip, or the present one if it is already longer. None if there was none."""
@@ -131,14 +133,17 @@ class Peer:
     def on_disconnected(self) -> None:
         """Record that the connection was lost."""
         self.connected = False
-        self.report = self.report_sent = self.voter_count = None
+        self.report = None
+        self.report_sent = None
+        self.voter_count = None
         self.voter = True
         self.round_trip = RoundTrip()
 
     def reset(self, next_index: int, now: float) -> None:
         """Forget the peer's progress. Called for a new peer, and for every peer when this node becomes leader. The peer
         then counts as alive for one election timeout, even if it doesn't answer."""
-        self.match_index = self.highest_sent = 0
+        self.match_index = 0
+        self.highest_sent = 0
         self.next_index = next_index
         self.heard_at = now
         self.sent_at = -inf
@@ -149,7 +154,8 @@ class Peer:
         self.disk_full = False
         self.digest: DigestAt | None = None  # the last digest that the peer reported
         self.snapshot_sending: str | None = None
-        self.snapshot_offset = self.snapshot_acked = 0
+        self.snapshot_offset = 0
+        self.snapshot_acked = 0
         self.reconnected()
 
     def reconnected(self) -> None:
@@ -569,7 +575,8 @@ class QuorumRounds:
         self._open.clear()
         self.answered.clear()
         self.quickest = frozenset()
-        self.began_at = self.confirmed_at = -inf
+        self.began_at = -inf
+        self.confirmed_at = -inf
 
     def begin(self, now: float) -> int:
         """Begin a round, and return its number."""

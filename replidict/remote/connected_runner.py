@@ -124,7 +124,8 @@ class ConnectedRunner(RemoteRunner):
         )
         super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
         self.copy.proposals.has_token = security.token is not None
-        self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)
+        self.cluster = ConnectedAdmin(self.copy, timeout, security)
+        self.backups = self.cluster
         try:
             if not workers_will_be_forked():
                 if in_node_thread():

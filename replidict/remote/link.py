@@ -102,7 +102,8 @@ class NodeLink(ABC):
         self.address = address
         self.clock = clock
         self.rng = rng
-        self.cluster_id = self.node_id = ""
+        self.cluster_id = ""
+        self.node_id = ""
         """The ids of the node's cluster and of the node, if they are known before its first status report."""
         self.connection: FrameConnection | None = None
         self.updates = 0
@@ -125,7 +126,9 @@ class NodeLink(ABC):
         self._number = 0
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
         self._changes: set[int] = set()  # the requests among them that change the members, and so can't be repeated
-        self.state = self.forwarding = self.read_index = self
+        self.state = self
+        self.forwarding = self
+        self.read_index = self
 
     # -- the interface of the engine ----------------------------------------------------------------------------------
 

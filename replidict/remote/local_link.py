@@ -65,7 +65,8 @@ class LocalLink(NodeLink):
         self.left: socket.socket | None = None
         """The connection's socket, kept after `leave`. Closing a dict waits for the node to close its end of this
         socket. If no other process uses the dict, the node releases the directory first."""
-        self._seek_at = self._failed_at = -inf
+        self._seek_at = -inf
+        self._failed_at = -inf
         self._silence = 0.0  # for how long this copy has run without a message
         self._stepped_at = clock()
 

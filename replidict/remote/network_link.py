@@ -107,7 +107,10 @@ class NetworkLink(NodeLink):
         self._old_secret = False
         self._pong: msg.Pong | None = None
         self._ping_at = -inf
-        self._stepped_at = self._heard_at = self._led_at = self._answered_at = clock()
+        self._stepped_at = clock()
+        self._heard_at = self._stepped_at
+        self._led_at = self._stepped_at
+        self._answered_at = self._stepped_at
         self._arrived_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
         self._log_throttle = LogThrottle("connected process")
@@ -366,7 +369,8 @@ class NetworkLink(NodeLink):
         self._eras.begin()
         self._eras.current()  # so that the time without a node is not taken for a gap later
         self._refusal = None
-        self._heard_at = self._answered_at = now
+        self._heard_at = now
+        self._answered_at = now
         self._overdue.reset(now)
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)

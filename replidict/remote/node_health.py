@@ -47,7 +47,8 @@ class NodeHealth:
         if pong.age <= RECENT:
             self._note_current(pong.index)
         if pong.age <= RECENT or (self._read_index is not None and pong.applied >= self._read_index):
-            self.doubted_at = self._read_index = None
+            self.doubted_at = None
+            self._read_index = None
         elif self.doubted_at is None:
             self.doubted_at = now
 

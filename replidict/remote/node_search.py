@@ -286,7 +286,8 @@ class NodeSearch:
 
     def _resolve(self, now: float, wanted: Sequence[str]) -> None:
         """Look up these addresses if that is due, and bring the list of hosts up to date."""
-        self._names = names = {address: self._names.get(address) or _Name() for address in self.addresses}
+        names = {address: self._names.get(address) or _Name() for address in self.addresses}
+        self._names = names
         hosts: dict[Any, Host] = {}
         for address, name in names.items():
             if now >= name.valid_until and address in wanted:

@@ -44,12 +44,15 @@ class Overdue:
     def reset(self, now: float) -> None:
         """Start counting afresh, for a new connection."""
         self._pings: deque[float] = deque()  # when the unanswered ones were sent
-        self._ping_since = self._write_since = inf
+        self._ping_since = inf
+        self._write_since = inf
         self._counts_from = now
         self._staleness = 0.0  # the age of the node's copy, as of when its last answer arrived
         self._leader_age = 0.0
-        self._delivered = self._received = 0
-        self._upload_began = self._download_began = now  # when the oldest write, and `received`, last changed
+        self._delivered = 0
+        self._received = 0
+        self._upload_began = now  # when the oldest write, and `received`, last changed
+        self._download_began = now
         self._arrived_at = now  # of the last pong or part
         self._transfers: dict[Hashable, tuple[float, float]] = {}  # when each began, and when its last part arrived
         self.is_uploading = False

@@ -89,7 +89,8 @@ class PartialCopy(RemoteCopy):
             wake()
 
         self._needs_full_step = True
-        self._has_answered = self._was_short = False
+        self._has_answered = False
+        self._was_short = False
         self._due = -inf  # when the next full step is due
         super()._begin(machine, link, wake_for_full_step)
         self.prefixes = self._wanted
@@ -411,7 +412,8 @@ class PartialCopy(RemoteCopy):
         if has_gap:
             self._series = set()
             self.on_snapshot_installed()  # first, so that a dropped session doesn't cause a write to be sent again
-            self.has_state = self.reads.is_served = True
+            self.has_state = True
+            self.reads.is_served = True
         for outcome in kinds[fx.BatchOutcome]:
             self.proposals.on_outcome(_outcome_of(outcome))
         if not has_gap and (kinds[fx.LeaseState] or kinds[fx.Standing]):
@@ -453,7 +455,8 @@ class PartialCopy(RemoteCopy):
         for each in effects:
             if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:
                 history.keep([KeyChange(each.position, each.key, b"", each.revision, None, "set")])
-                history.newest = history.announced = each.revision
+                history.newest = each.revision
+                history.announced = each.revision
 
     def _apply_leases(self, states: list[fx.LeaseState], has_gap: bool) -> None:
         clock = self.machine.coordination.clock

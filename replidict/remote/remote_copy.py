@@ -60,7 +60,8 @@ class RemoteCopy(DictCopy):
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
         self.link = link
         link.copy = self
-        self.feature_level = self.cluster_clock = ReportedCluster(machine, link)
+        self.feature_level = ReportedCluster(machine, link)
+        self.cluster_clock = self.feature_level
         super().__init__(machine, link, self.feature_level, self._options, wake)
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []

@@ -46,7 +46,8 @@ class _WatchHistory(History):
     def __init__(self, machine: StateMachine, options: Options, after: int) -> None:
         self.reached = _Reached(after)
         super().__init__(machine, options.history_entries, options.history_bytes)
-        self.oldest = self.after = after
+        self.oldest = after
+        self.after = after
         self._options = options
         self._lost_on_node = -1, 0  # `oldest` after the node last lacked changes, and where its own history began
 

@@ -350,7 +350,8 @@ class Call(Generic[Returned]):
         self._function = function
         self._done = done
         self._over = Latch()
-        self._begun = self._withdrawn = False
+        self._begun = False
+        self._withdrawn = False
         self._error: BaseException | None = None
         self._returned: Any = None
 
@@ -488,7 +489,8 @@ class Workers:
         except IndexError:
             return True
         # A daemon thread, so that a blocked job can't keep the program from exiting.
-        thread = self._threads[place] = OwnThread(lambda: self._run(place), self._name)
+        thread = OwnThread(lambda: self._run(place), self._name)
+        self._threads[place] = thread
         try:
             thread.start()
         except RuntimeError:

@@ -163,7 +163,8 @@ class ScheduleLoop:
             try:
                 look = yield from self._read(waiter, linearizable=not self._has_caught_up)
                 if look.changes_record:
-                    self._look = look = yield from self._read(waiter, linearizable=True)
+                    look = yield from self._read(waiter, linearizable=True)
+                    self._look = look
                 if look.plan.due is not None:
                     return look.plan.due.astimezone(self._times.zone)
                 if look.changes_record:

@@ -40,7 +40,8 @@ def _main() -> None:
     channel, lock, folders = _receive()
     sys.path += folders[1:]
     # Skip the package's `__init__`, which imports many modules that the node doesn't need.
-    package = sys.modules["replidict"] = type(sys)("replidict")
+    package = type(sys)("replidict")
+    sys.modules["replidict"] = package
     package.__path__ = folders[:1]
     from replidict.server.node_process import run
 

@@ -118,9 +118,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return
         if not self._processes:
             self._node.after_step += (self.step,)
-            self._reported = self._status = self._token_status = (
-                None  # nothing was reported while no process was connected
-            )
+            self._reported = None
+            self._status = None
+            self._token_status = None
         process = _RemoteProcess(connection)
         self._processes[id(process)] = process
         process.token = token

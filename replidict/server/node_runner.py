@@ -192,7 +192,8 @@ class NodeRunner(ThreadRunner):
                 gate.identity = partial(cluster_identity, self.node)
                 self._serve(clients)
             self._helpers.append(self._automatic)
-            self._archiving = guard = None
+            self._archiving = None
+            guard = None
             if settings.archive is not None:
                 note_archive(directory.path, settings.archive)
                 advice = restore_advice(settings.archive, directory.path, settings.address)
@@ -257,7 +258,7 @@ class NodeRunner(ThreadRunner):
             log_retain = options.log_retain if serves_programs else 0
             store = self._open_store(settings, security, join, log_retain, cleanup)
             network = NoTransport if security is None else _network(store, settings, security, cleanup)
-            self.node = self.copy = RaftNode(
+            self.node = RaftNode(
                 store,
                 codec=codec,
                 options=options,
@@ -276,6 +277,7 @@ class NodeRunner(ThreadRunner):
                 memory=memory_limit(),
                 serves_programs=serves_programs,
             )
+            self.copy = self.node
             self.address = store.identity.address
             self.path = directory.path
             self._check_founders(settings.founders)
@@ -493,7 +495,8 @@ class NodeRunner(ThreadRunner):
     def after_fork(self) -> None:
         """Release what the child has inherited (rule 2)."""
         super().after_fork()
-        self._is_of_parent = self._closing = True
+        self._is_of_parent = True
+        self._closing = True
         self.node.abandon(
             ClosedError(
                 "this ReplicatedDict belongs to the parent process: open it with share=True there, and the children "

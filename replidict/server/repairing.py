@@ -135,7 +135,8 @@ class _LeaderSearch:
                 self._calls[address] = CallInThread(partial(self._ask_one, address, question), f"{OWN_THREADS}repair")
         look_again_at = inf if self._leader else clock() + RETRY_PAUSE  # `discover=` may have found more by then
         self._wait(lambda: clock() >= look_again_at or any(call.done() for call in self._calls.values()))
-        found = self._leader = None
+        found = None
+        self._leader = None
         for address in [address for address, call in self._calls.items() if call.done()]:
             verdict = self._calls.pop(address).result()
             if verdict.why:

@@ -103,7 +103,8 @@ def changes_for(
     key = None if request.key is None else frozenset((canonical_key(request.key),))
     if key is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
-    told = after = history.newest if request.after is None else request.after
+    told = history.newest if request.after is None else request.after
+    after = told
     cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), told)
     reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
 

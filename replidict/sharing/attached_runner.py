@@ -127,7 +127,8 @@ class AttachedRunner(RemoteRunner):
         self._log_throttle = LogThrottle(str(self.path))
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
         super().__init__(str(self.path), codec, options, timeout, link, prefixes)
-        self.cluster = self.backups = AttachedAdmin(self.copy, timeout)
+        self.cluster = AttachedAdmin(self.copy, timeout)
+        self.backups = self.cluster
         try:
             self._connect()
         except BaseException:
@@ -296,7 +297,8 @@ class AttachedRunner(RemoteRunner):
             return
         previous = self._offers.get(name)
         try:
-            self._offers[name] = offer = Offer(self.path, message, answer)
+            offer = Offer(self.path, message, answer)
+            self._offers[name] = offer
         except RuntimeError as error:
             self._log_throttle.log(name, clock(), f"this program can't run its {name} for the node: {error}")
             return

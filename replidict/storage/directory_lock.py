@@ -88,7 +88,8 @@ class DirectoryLock:
         Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
         self._file = directory / NAME
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
-        self._taken_over = self._logged = False
+        self._taken_over = False
+        self._logged = False
         _locks[self] = None
         if handed_over:
             return
@@ -165,7 +166,8 @@ class DirectoryLock:
                 self._logged = True
                 logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
             return
-        self._logged = self._taken_over = False
+        self._logged = False
+        self._taken_over = False
         self._held.pop(1).close()
         logger.warning(
             "%s was removed while this node ran; it was recreated and locked again. %s", self._file, LOCK_ADVICE

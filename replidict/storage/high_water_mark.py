@@ -86,7 +86,8 @@ class HighWaterMark:
 
     def note(self, vote: schema.Vote, last_index: int) -> None:
         """Record that this vote and the log up to `last_index` are on disk. Raises `OSError`."""
-        self._number = number = self._number + 1
+        number = self._number + 1
+        self._number = number
         data = _SLOT.pack(number, vote.term, vote.cuts, last_index, fingerprint(vote.voted_for))
         write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), number % 2 * _SECTOR)
 

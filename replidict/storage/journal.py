@@ -223,8 +223,9 @@ class RowJournal:
     def _forget(self) -> None:
         self.overwrites = Overwrites()
         """The content of all records. Most of its values are shared with the state machine."""
-        self.rows = self._bytes = 0
+        self.rows = 0
         """How many rows the records have in all. A key that is in several records counts each time."""
+        self._bytes = 0
         self._sizes: deque[_RecordSize] = deque()
         self.end = 1
         """The number of the next record."""

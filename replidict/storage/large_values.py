@@ -91,7 +91,8 @@ class LargeValues:
 
     def _load_waiting(self, applied: int) -> None:
         lengths = "SELECT id, at, length(value) FROM large_value WHERE id >= ? ORDER BY id"
-        entry = cut = 0
+        entry = 0
+        cut = 0
         for each, at, length in self._db.execute(lengths, (ids(applied + 1)[0],)):
             if each >> ENTRY_BITS != entry:
                 entry = each >> ENTRY_BITS

@@ -65,7 +65,8 @@ class LastRun:
         self._known_boot = boot_id is not None
         self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         node = store.identity.cluster_id, store.identity.node_id
-        self._run = run = _RunRecord(boot_id or "", node, _inode(directory))
+        run = _RunRecord(boot_id or "", node, _inode(directory))
+        self._run = run
         last = self._read() if self._known_boot else None
         if last is not None and self._counts(last):
             if self._covers(last, store):

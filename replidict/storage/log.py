@@ -56,7 +56,8 @@ class CachedLog:
         """Replace the log with entries that are already on disk. After installing a snapshot, there are none (figure
         13, rule 7)."""
         self.start = start
-        self.last_index = self.durable_index = start.index + len(sizes)
+        self.last_index = start.index + len(sizes)
+        self.durable_index = self.last_index
         self.appended: list[Entry] = []  # not yet on disk
         self.appended_bytes = 0
         self.cut_from: int | None = None  # if set, rows from this index on must be deleted before `appended` is written

@@ -188,7 +188,8 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     note = path / directory.SUPERSEDED
     diverged = path / directory.DIVERGED
     try:
-        damage = needless_damage = None
+        damage = None
+        needless_damage = None
         try:
             check_outside(file, synced=not is_unsynced(path))
         except StorageError as error:

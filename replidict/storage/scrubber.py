@@ -88,8 +88,10 @@ class Scrubber:
     ) -> None:
         """`rate` is how many bytes to read per second; 0 disables reading. `directory` is where the note is written if
         a row differs from memory (rule 4)."""
-        self.passes = self.bytes = 0
-        """How many times the whole file has been read, and how many bytes have been read in total."""
+        self.passes = 0
+        """How many times the whole file has been read."""
+        self.bytes = 0
+        """How many bytes have been read in total."""
         self.ended: float | None = None
         """The time at which the most recent pass ended, on the node's clock. None before the first one has ended."""
         self._store = store
@@ -111,7 +113,8 @@ class Scrubber:
         """Called at the end of each pass."""
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
-        self._began = self._wal_due = clock()
+        self._began = clock()
+        self._wal_due = self._began
         self._due = self._began + PASS_INTERVAL if rate else inf
         self._begin(0)
         if rate:

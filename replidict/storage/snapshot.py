@@ -250,7 +250,8 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
 def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progress: Progress = no_progress) -> None:
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
-    keys = hashes = 0
+    keys = 0
+    hashes = 0
     journal = read_journal(db)
     for keys, row in enumerate(reported(key_rows(db, journal), applied.rows, progress), 1):
         if applied.digest:
@@ -346,7 +347,8 @@ def _stop_draining(db: sqlite3.Connection) -> None:
     """Make the quotas that are draining refuse writes instead (rule 6)."""
     for account in accounts_in(dict(read_system_rows(db, read_journal(db)))):
         if account.row.is_draining:
-            account.row.is_draining = account.row.evict = False
+            account.row.is_draining = False
+            account.row.evict = False
             schema.put_system_rows(db, {QUOTA_ROW + account.prefix: msgspec.msgpack.encode(account.row)})
             logger.warning(
                 "the quota of %s was in the middle of evicting keys, and only an earlier state has them all. To keep "

@@ -188,7 +188,8 @@ class StateTable:
         self._large = large
         self.journal = RowJournal(connection, file_format)
         self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
-        self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
+        self._rows = 0  # number of changed rows in `_gathered`
+        self.bytes_behind = 0  # their size in bytes
         self._enough = GATHER_ROWS
         self._rest = 0  # how many more batches of entries the next step waits for
         self._taken = (0, 0, 0)  # how many elements, rows and bytes of `_gathered` the current transaction includes
@@ -241,7 +242,8 @@ class StateTable:
     def clear(self) -> None:
         """Forget all changes and leftover rows in the caller's transaction, because a snapshot replaces the tables."""
         self._gathered.clear()
-        self._rows = self.bytes_behind = 0
+        self._rows = 0
+        self.bytes_behind = 0
         self._taken = (0, 0, 0)
         self.due = False
         self.leftover = Edits()
@@ -310,7 +312,9 @@ class StateTable:
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
         """Return how many elements of `_gathered` a step in a large table takes, and how many pages that changes."""
         pages: set[int] = set()
-        count = rows = size = 0
+        count = 0
+        rows = 0
+        size = 0
         has_journal = self.journal.takes_rows
         for _, changes, more_rows in self._gathered:
             fits = len(pages) < STEP_PAGES and size + changes.bytes <= STEP_BYTES

@@ -759,7 +759,8 @@ class Store:
         with self._write("install a snapshot"):
             self._count_cut()
             with self._transaction():
-                self.applied = applied = self._copy_snapshot()
+                applied = self._copy_snapshot()
+                self.applied = applied
                 self.table.clear()
                 self.journal.keys = applied.rows
             self._db.execute("DETACH snapshot")

@@ -145,7 +145,8 @@ class _Chain:
 
 def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
     """Return the number of the first bad frame if a later transaction follows it (rule 2), or else 0."""
-    number = bad = 0
+    number = 0
+    bad = 0
     ended = False  # whether a transaction has ended in the bad frame or after it
     while len(frame := wal.read(chain.frame_bytes)) >= FRAME_HEADER_BYTES:
         number += 1

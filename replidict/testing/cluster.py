@@ -270,7 +270,8 @@ class Cluster:
         if i in self._paused:
             raise ValueError(f"node {i} is paused already")
         paused = Latch()
-        resumed = self._paused[i] = Latch()
+        resumed = Latch()
+        self._paused[i] = resumed
 
         node = runner_of(d).node
 

@@ -333,7 +333,8 @@ class WireSession:
             highest_level=THIS.level,
         )
         self._hello: bytes = encode(hello)
-        self._peers_hello = self._transcript = b""
+        self._peers_hello = b""
+        self._transcript = b""
         self._sides: tuple[Side, Side] | None = None  # this side, and what is expected from the peer
         self.heard = False
         """Whether the peer has sent anything."""

@@ -113,7 +113,8 @@ class SocketConnection:
         self.connecting = called is not None
         self.deadline = deadline
         """When the handshake times out, on the owner's clock."""
-        self.heard_at = self.sent_at = 0.0
+        self.heard_at = 0.0
+        self.sent_at = 0.0
         self.dead = False
         """Set when the connection has failed. Its owner must stop using it and close it."""
         self.error: WireError | None = None
@@ -450,7 +451,8 @@ class Traffic:
             self._poller.unsubscribe(connection.fd)
             del self.connections[connection.fd]
             connection.sock.close()
-            connection.on_message = connection.on_activity = None  # they may refer back to the connection
+            connection.on_message = None  # they may refer back to the connection
+            connection.on_activity = None
             yield connection
 
     def _on_event(self, fd: int, mask: int) -> None:
@@ -477,7 +479,8 @@ class Traffic:
         except OSError as error:
             self.fail(connection, "absent", reason(error))
             return
-        connection.connecting = connection.wants_write = False
+        connection.connecting = False
+        connection.wants_write = False
         connection.deadline = self._clock() + self._handshake_timeout
         self._subscribe(connection)
         connection.session.start()

@@ -205,8 +205,10 @@ class TcpTransport(Transport):
         """Called when a connected process has authenticated. It must either serve or close the connection."""
         self.verifier_of: Callable[[str], bytes | None] = lambda token_id: None
         """Returns the verifier of the token with this id, or None if the token is unknown, revoked or expired."""
-        self.due = self._wake = -inf
-        self._destroyed = self._has_left = False
+        self.due = -inf
+        self._wake = -inf
+        self._destroyed = False
+        self._has_left = False
         self._cut = frozenset[str]()
         for node in other_nodes:
             if node.id != identity.address:
@@ -359,7 +361,8 @@ class TcpTransport(Transport):
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
         self._close_failed()
-        self.due = self._wake = inf
+        self.due = inf
+        self._wake = inf
         self._dialing.close()
 
     # -- connections ------------------------------------------------------------------------------------------------

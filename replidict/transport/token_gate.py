@@ -93,7 +93,8 @@ class TokenGate:
 
     def _made(self) -> Certificate | None:
         """Return the certificate, or None while it is being made (rule 2)."""
-        making = self._making = self._making or CallInThread(make_certificate, "replidict-certificate")
+        making = self._making or CallInThread(make_certificate, "replidict-certificate")
+        self._making = making
         if making.done():
             self._making = None
             self._certificate = making.result()

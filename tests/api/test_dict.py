@@ -180,7 +180,8 @@ def test_like_dict(tmp_path: Path) -> None:
         assert_same(d, model)
         revision = d.revision
         d.close()
-        opened[0] = d = ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)
+        d = ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)
+        opened[0] = d
         assert d.revision == revision
         assert_same(d, model)
 

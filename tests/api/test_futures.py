@@ -80,7 +80,8 @@ def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share
 
         def write() -> None:
             time.sleep(0.5)
-            d["a"] = other["a"] = 1
+            d["a"] = 1
+            other["a"] = 1
             threading.Timer(0.5, lambda: d.set("b", other.set("b", 2))).start()
 
         executor = ThreadPoolExecutor(1)

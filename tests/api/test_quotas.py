@@ -21,7 +21,8 @@ def test_a_quota_refuses_only_growth_under_its_prefix(any_dict):
     assert d.quotas() == (Quota("up/", 2000, False, d.status().dict_bytes, 0),)
     with pytest.raises(DictFull, match=r"^this write was not applied: the quota .* 'up/' .* of 2,000 .*quota set"):
         d["up/b"] = PAGE
-    d["other"] = d["up/a"] = PAGE
+    d["other"] = PAGE
+    d["up/a"] = PAGE
     asyncio.run(d.aio.set_quota("up/", None))
     d["up/b"] = PAGE
     assert asyncio.run(d.aio.quotas()) == ()

@@ -163,7 +163,8 @@ def test_an_outage(tmp_path, caplog):
             registration = d.register("key", "before", ttl=1)
         wait_until(lambda: "'key' has lapsed" in caplog.text, "the lease is lost")
         assert not registration.is_registered
-        registration._timeout = core_of(d).timeout = 0.1
+        registration._timeout = 0.1
+        core_of(d).timeout = 0.1
         with pytest.raises(OutcomeUnknown, match="as soon as it can"):
             registration.update("during")
         with pytest.raises(OutcomeUnknown, match="was not registered"):

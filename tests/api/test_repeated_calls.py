@@ -125,7 +125,8 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     with ExitStack() as stack:
         how = {"options": SMALL, "timeout": 60}
         security = {"secret": "s" * 32} if kind == "token" else credentials()
-        d = node = stack.enter_context(ReplicatedDict(tmp_path, address=free_addresses(1)[0], **how, **security))
+        d = stack.enter_context(ReplicatedDict(tmp_path, address=free_addresses(1)[0], **how, **security))
+        node = d
         if kind == "token":
             token = node.create_token("program", write=PREFIXES)
             d = stack.enter_context(ReplicatedDict.connect(node.status().address, token=token, **how))

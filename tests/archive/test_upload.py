@@ -85,7 +85,8 @@ class Node:
         self.revision = revision
         self.log = list(log)
         self.terms = {}
-        self.oldest = self.behind = 0
+        self.oldest = 0
+        self.behind = 0
         self.time = 1.8e9
         self.has_room = True
 
@@ -370,7 +371,8 @@ def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, i
     for _ in range(3):
         uploader.upload(node.write())
     name = sorted(archive.files)[damaged]
-    archive.files[name] = cut = archive.files[name][:length]
+    cut = archive.files[name][:length]
+    archive.files[name] = cut
     uploader = node.uploader(archive) if is_restarted else uploader
     node.has_room = False
     with pytest.raises(ReplidictError):
@@ -397,7 +399,8 @@ def test_short_runs_also_check_the_older_segments(archive, node):
     for _ in range(upload.CHECK_AT_ONCE + 1):
         node.uploader(archive).upload(node.write())
     name = min(archive.files)
-    archive.files[name] = cut = archive.files[name][:30]
+    cut = archive.files[name][:30]
+    archive.files[name] = cut
     for _ in range(20):
         node.uploader(archive).tidy()
     assert cut not in archive.files.values() and restorable(archive, node)[-1] == len(node.log)

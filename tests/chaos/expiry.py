@@ -100,7 +100,8 @@ class Disturbances:
     def kill(self) -> None:
         """Kill the leader, start it again, and wait until it is ready."""
         victim = leader(self._nodes)
-        at = self.deaths[victim.pid] = time.monotonic()
+        at = time.monotonic()
+        self.deaths[victim.pid] = at
         self.times.append(at)
         victim.kill()
         victim.start(wait=False)

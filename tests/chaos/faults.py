@@ -34,7 +34,8 @@ class Faults:
         self._nodes = nodes
         self._network = network
         self._lasting = lasting
-        self._rng = rng = random.Random(seed)
+        rng = random.Random(seed)
+        self._rng = rng
         self.recoveries: defaultdict[str, list[float]] = defaultdict(list)
         """For each kind of fault: how long it took each time until all nodes served again."""
         self.deaths: dict[int, float] = {}

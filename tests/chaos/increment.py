@@ -43,7 +43,9 @@ def check_counter(key: str, by: int, calls: Iterable[Call], final: int) -> tuple
     wrong: list[str] = []
     values: set[int] = set()
     returned: list[tuple[float, int]] = []  # end and value of calls that `largest` does not include yet
-    acknowledged = unknown = largest = 0
+    acknowledged = 0
+    unknown = 0
+    largest = 0
     for call in sorted(calls, key=lambda each: each.call):
         if not call.ok:
             unknown += not call.surely_not

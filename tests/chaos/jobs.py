@@ -131,7 +131,8 @@ def check_stream(appended: dict[int, str], content: dict[int, str]) -> list[str]
 def kill_with_poison(nodes: list[Process], rng: random.Random, seconds: float, name: str) -> bool:
     """Place a poison order, and restart the nodes that it kills, until it has failed. For the first `seconds`, also
     kill a node each second. Returns whether the order has failed in time."""
-    began = due = time.monotonic()
+    began = time.monotonic()
+    due = began
     asked = nodes[0].submit("run", __name__, "poison", name)
     while (now := time.monotonic()) < began + POISON_WITHIN:
         if asked.done():

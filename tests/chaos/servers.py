@@ -69,7 +69,8 @@ def run(root: Path, *, seconds: float, seed: int, only: str = "") -> dict[str, A
     for number, name in enumerate([name for name in (*SERVERS, "Celery") if name.startswith(only)]):
         (place := root / str(number)).mkdir()
         how = (rng.choice([signal.SIGTERM, signal.SIGINT]), rng.random() < 0.5)
-        found[name] = one = _celery(place, seconds) if name == "Celery" else _serve(place, name, seconds, rng, how)
+        one = _celery(place, seconds) if name == "Celery" else _serve(place, name, seconds, rng, how)
+        found[name] = one
         print(f"{name}: {one}", flush=True)
         violations += [f"{name}: {each}" for each in one["violations"]]
     return {"servers": found, "violations": violations}

@@ -147,7 +147,8 @@ def run(root: Path, seconds: float = 600.0, pause: float = 1.0) -> dict[str, Any
     addresses = own_addresses(3)
     cycle = max(seconds / 60, 10.0)
     samples: Samples = defaultdict(list)
-    rounds = cycles = 0
+    rounds = 0
+    cycles = 0
     violations = []
     with ExitStack() as stack:
         d, programs = _start(root, stack, addresses, cycle)

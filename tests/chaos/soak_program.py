@@ -20,7 +20,9 @@ from tests.support.every_call import USES, administration, blocking
 def main(how: dict, first: int, cycle: float) -> None:
     """Open a dict with the arguments `how`. Snapshots and the archive are renewed every `cycle` seconds."""
     logging.basicConfig(format="%(asctime)s %(message)s")
-    backups.EVERY = upload.TIDY_EVERY = upload.READERS_GRACE = cycle
+    backups.EVERY = cycle
+    upload.TIDY_EVERY = cycle
+    upload.READERS_GRACE = cycle
     digest.GATHER_ROWS = 100
     statistics.INTERVALS = 10
     deadline_history.MAX_BYTES = 10_000

@@ -108,7 +108,8 @@ class Wanderer(Loops):
         self._nodes = nodes
         self._rng = random.Random(f"{seed} {name}")
         self.feeds: list[Feed] = []
-        self._moves = self._lost = 0
+        self._moves = 0
+        self._lost = 0
 
     def _arrive(self, *, anew: bool) -> Feed:
         """Count a move, and return the `Feed` to continue."""

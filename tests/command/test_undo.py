@@ -105,7 +105,8 @@ def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
         ReplicatedDict(tmp_path / "flags", address=address, options=QUICK, timeout=120) as flags,
         ReplicatedDict(tmp_path / "orders", address=other, options=QUICK, timeout=120) as orders,
     ):
-        flags["beta"] = orders["order"] = 1
+        flags["beta"] = 1
+        orders["order"] = 1
         flags.clear()
         at = ("--at", 1, "--timeout", 120)
         done = run("revert", tmp_path / "flags", *at, REPLIDICT_NODE=other)

@@ -232,7 +232,8 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             old = [
                 running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
             ]
-            connected["k"] = attached["k"] = 0
+            connected["k"] = 0
+            attached["k"] = 0
             assert_waits_for(f"runs replidict {LOWER}: upgrade")
             for number, node in enumerate(nodes):
                 upgrade(node, kill=number == 1)

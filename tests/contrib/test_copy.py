@@ -131,7 +131,8 @@ def test_writes_that_read_first_are_not_committed_in_an_outage(node, address):
         cache = django_cache(d, MAX_ENTRIES=10)
         limit, awaited = (storage(d=d, timeout=0.01) for storage in (ReplidictStorage, AsyncReplidictStorage))
         node.close()
-        d._core.timeout = copy_of(d).timeout = 0.01
+        d._core.timeout = 0.01
+        copy_of(d).timeout = 0.01
         for write in (
             lambda: cache.set("k", 1),
             lambda: cache.add("k", 1),

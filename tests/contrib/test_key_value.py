@@ -100,7 +100,8 @@ async def outcome(call: Callable[[Any], Awaitable[object]], store: object) -> ob
 
 def test_random_calls_do_what_they_do_to_a_memory_store(replidict_dict: Dict) -> None:
     """Results and errors are those of the library's `MemoryStore`, and other keys in the dict don't change."""
-    replidict_dict["key_value"] = replidict_dict["key_valuable"] = 1
+    replidict_dict["key_value"] = 1
+    replidict_dict["key_valuable"] = 1
     draw = random.Random(7)
 
     async def compare() -> None:

@@ -50,7 +50,8 @@ def test_the_example_of_a_docstring(replidict_dict: ReplicatedDict[str, Any], ad
 
 def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
     """An adapter that is given an address starts its node when it is created, so that the cluster gets a majority."""
-    first, *others = addresses = free_addresses(1 + len(MAKERS))
+    addresses = free_addresses(1 + len(MAKERS))
+    first, *others = addresses
     how: dict[str, Any] = {"peers": addresses, "options": QUICK}
     with ReplicatedDict[str, int](tmp_path / "first", address=first, **how) as d:
         for make, address in zip(MAKERS, others, strict=True):

@@ -128,7 +128,8 @@ def test_no_counter_drops_when_a_quota_is_removed(d):
 
     for prefix in ("a/", "b/"):
         d.set_quota(prefix, 1000, evict=True)
-        d[f"{prefix}1"] = d[f"{prefix}2"] = bytes(700)
+        d[f"{prefix}1"] = bytes(700)
+        d[f"{prefix}2"] = bytes(700)
     before = counters()
     d.set_quota("a/", None)
     assert [name for name, value in counters().items() if value < before[name]] == []

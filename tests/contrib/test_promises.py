@@ -78,7 +78,8 @@ def scheduler_on(d):
     scheduler = BackgroundScheduler(timezone="UTC")
     scheduler.state = STATE_PAUSED
     store = ReplidictJobStore(d)
-    scheduler.wakeup = store.start = lambda *_: None
+    scheduler.wakeup = lambda *_: None
+    store.start = scheduler.wakeup
     scheduler.add_jobstore(store)
     return scheduler
 

@@ -98,7 +98,8 @@ class World:
     def jump(self) -> None:
         """Install a snapshot of a later state that was made elsewhere."""
         index = self.machine.applied_index + 1
-        items = self.model.items = dict.fromkeys(list(self.model.items)[:3], f"elsewhere {index}")
+        items = dict.fromkeys(list(self.model.items)[:3], f"elsewhere {index}")
+        self.model.items = items
         self.model.told += [None, None]
         rows = [(n + 1, encode_key(key), encode(value), n + 1) for n, (key, value) in enumerate(items.items())]
         revision = len(self.model.told) - 1

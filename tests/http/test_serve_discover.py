@@ -20,10 +20,11 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
     addresses = [f"127.0.0.{number}:{port}" for number in (2, 3, 4)]
     urls = [f"http://localhost:{each}" for each in http]
     variables = {"REPLIDICT_DISCOVER": ",".join(addresses), "REPLIDICT_VOTER_COUNT": "3"}
-    first, second, third = nodes = [
+    nodes = [
         Serve(tmp_path, f"n{n}", "--addr", addresses[n], "--http", f":{http[n]}", environment=variables)
         for n in range(3)
     ]
+    first, second, third = nodes
     with all_closed(nodes):
         first.start()
         second.start()

@@ -48,7 +48,8 @@ def test_dots_are_text(d: Dict, port: int) -> None:
 
 def test_a_percent_sign_that_begins_no_escape(d: Dict, port: int) -> None:
     """A % that begins no escape is refused. It does not stand for the character %, whose URL is %25."""
-    d["%"] = d["100%"] = "v"
+    d["%"] = "v"
+    d["100%"] = "v"
     paths = ["/kv/%", "/kv/100%", "/kv/a%4", "/kv/a%zz/b"]
     reads = [GET.replace(b"/kv/k", target.encode()) for target in (*paths, "/kv?prefix=%", "/kv?after=%0g")]
     with Client(port) as client:

@@ -202,7 +202,8 @@ def test_a_token_ends_with_one_entry(how):
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
     machine.take_changes()
-    session.machine = machine = reloaded(machine)
+    machine = reloaded(machine)
+    session.machine = machine
     apply_next(machine, cmd.encode(cmd.Tick(4999)))
     assert session(put("own/a")) == [1] and do(machine, cmd.AsToken("id", put("own/b"))) == 2
     if how == "revoked":

@@ -72,7 +72,8 @@ def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: lis
     """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
     An index that the machine dropped meanwhile is not checked, because nobody uses it."""
     machine = holding(*before)
-    index = machine.key_index = KeyIndex()
+    index = KeyIndex()
+    machine.key_index = index
     early = meanwhile[:3]
     late = meanwhile[3:]
     perform(machine, *early)
@@ -119,7 +120,8 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
             raise AssertionError("it was copied")
 
     machine = holding(*(put(key, 1) for key in "bca"))
-    machine.items = machine.readable = Large(machine.items)
+    machine.items = Large(machine.items)
+    machine.readable = machine.items
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 2)
     assert [*machine.copy()] == [key for key, _ in machine.pairs()] == ["b", "c", "a"]
     assert [key for key, _ in pairs_in_order(machine, "", None, 2)[1]] == ["a", "b"]
@@ -168,7 +170,8 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
             return getattr(halves[0], method)()
         return getattr(dict, method)(items)
 
-    machine.items = machine.readable = type("Shared", (dict,), {method: disturbed})()
+    machine.items = type("Shared", (dict,), {method: disturbed})()
+    machine.readable = machine.items
     machine.revision += 1  # the command begins before the reader does
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
     monkeypatch.setattr(key_map, "_put_in", moved)
@@ -188,7 +191,8 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
         machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
         if indexed_first:
             pairs_in_order(machine, "", None, 1)
-            machine.items = machine.readable = Large(machine.items)
+            machine.items = Large(machine.items)
+            machine.readable = machine.items
         machine.take_events()
         assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
         told.append([change.key for change in chain(*machine.take_events())])
@@ -205,7 +209,8 @@ def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
             return super().pop(key)
 
     machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", None, "a2")]))
-    machine.items = machine.readable = Watched(machine.items)
+    machine.items = Watched(machine.items)
+    machine.readable = machine.items
     assert do(machine, cmd.DeletePrefix("a")) == 2
     assert seen == [(["b", None], ["b", None])] * 2
 

@@ -216,7 +216,8 @@ def test_all_nodes_end_the_same_pieces(seed):
     rng = Random(seed)
     log = at_level()
     other = at_level().machine
-    now = sequence = 0
+    now = 0
+    sequence = 0
     for _ in range(300):
         if rng.random() < 0.15:
             now += rng.choice((0, 5, 40))

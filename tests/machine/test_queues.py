@@ -23,7 +23,8 @@ class Model:
     """A queue without any optimizations: it searches all jobs for every answer."""
 
     def __init__(self) -> None:
-        self.now = self.last = 0
+        self.now = 0
+        self.last = 0
         self.jobs: dict[int, dict[str, int]] = {}
         self.line: list[tuple[int, int]] = []  # (request, lease)
         self.ends: dict[int, int] = {}

@@ -438,7 +438,8 @@ def test_many_keys_are_seen_at_once() -> None:
         assert found == list(moment.values())
         seen.append((list(moment), [item.revision for item in moment.values()], machine.count()))
 
-    machine.items = machine.readable = Watched(machine.items)
+    machine.items = Watched(machine.items)
+    machine.readable = machine.items
     results(machine, batch(2, cmd.Update([(encode_key(key), encode(2)) for key in "abc"])))
     look()
     assert seen == [(["a", "x", "b", "c"], [3, 2, 3, 3], 4)] * 5
@@ -457,7 +458,8 @@ def test_hidden_keys_go_in_one_step() -> None:
             seen.append((list(machine.copy()), machine.count()))
             return item
 
-    machine.items = machine.readable = Watched(machine.items)
+    machine.items = Watched(machine.items)
+    machine.readable = machine.items
     assert machine.hide_expired(5)
     machine.apply(machine.applied_index + 1, cmd.encode(cmd.Tick(5)))
     assert seen == [(["x"], 1)] * 2
@@ -480,7 +482,8 @@ def test_a_copy_is_repeated_if_the_map_changes_meanwhile() -> None:
             copied.update(list(self.items())[1:])
             return copied
 
-    machine.items = machine.readable = Slow(machine.items)
+    machine.items = Slow(machine.items)
+    machine.readable = machine.items
     assert {key: item.revision for key, item in machine.copy().items()} == {"a": 3, "c": 5}
 
 

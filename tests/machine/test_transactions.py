@@ -208,7 +208,8 @@ def odd_machine() -> Iterator[None]:
         context.rounding = decimal.ROUND_UP
         context.capitals = 0
         context.Emax = 10
-        context.traps[decimal.Inexact] = context.traps[decimal.FloatOperation] = True
+        context.traps[decimal.Inexact] = True
+        context.traps[decimal.FloatOperation] = True
         try:
             yield
         finally:

@@ -393,7 +393,8 @@ def write_until_kept(d: Dict, path: Path) -> None:
 
     def taken() -> bool:
         number = next(numbers)
-        d["n"] = d[number % 10] = number
+        d["n"] = number
+        d[number % 10] = number
         return bool(set(kept(path)) - before)
 
     wait_until(taken, "a snapshot is taken")

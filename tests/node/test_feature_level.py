@@ -232,7 +232,8 @@ def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
             engine.store.format.upgrade_to(LEVEL)
         first.wake()
         simulated.loop.run_until(simulated.loop.now + 0.01)
-        link.connected = engine.needs_full_step = True
+        link.connected = True
+        engine.needs_full_step = True
         first.wake()
         until(simulated, lambda: not link.connected, "it is gone")
         assert engine.peers[second.address].connected

@@ -186,7 +186,8 @@ def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -
 def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: bool) -> None:
     """A node that was founded alone can't be opened with peers= that never joined it. Both solutions that the error
     names work."""
-    own, *others = addresses = free_addresses(3)
+    addresses = free_addresses(3)
+    own, *others = addresses
     path = tmp_path / "alone"
     with ReplicatedDict[Any, Any](path, address=own, share=share) as first:
         first["k"] = "v"

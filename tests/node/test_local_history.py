@@ -191,7 +191,8 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
             return bool(list(path.glob("snapshots/*.db")))
 
         wait_until(can_undo, "the history begins again")
-        d["n"] = revision = d.revision + 1
+        revision = d.revision + 1
+        d["n"] = revision
         count_to(d, revision + 30)
         assert has(path, revision)
 

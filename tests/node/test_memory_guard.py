@@ -87,5 +87,6 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
                 with pytest.raises(DictFull):
                     d["page"] = bytes(20_000)
         wait_until(lambda: not copy_of(program).proposals.out_of_memory, "there is memory again")
-        program["key"] = short["key"] = 3
+        program["key"] = 3
+        short["key"] = 3
         assert node.history.most_bytes > SMALL_HISTORY

@@ -45,7 +45,8 @@ def fails_with(d: Dict, text: str) -> None:
 @pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
 def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
     """New nodes that list one with data found no second cluster. With `join=`, their directories get its data."""
-    old, *new = addresses = free_addresses(3)
+    addresses = free_addresses(3)
+    old, *new = addresses
     start(old, **how)["order"] = "paid"
     for address in new:
         with start(address, peers=addresses, **how) as d:
@@ -138,7 +139,8 @@ def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
 @pytest.mark.parametrize("has_address", [False, True])
 def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: bool) -> None:
     """It is down for peers that have the same list, so they may have founded a cluster."""
-    own, *_ = addresses = free_addresses(3)
+    addresses = free_addresses(3)
+    own, *_ = addresses
     ReplicatedDict(tmp_path, address=own if has_address else None).close()
     with pytest.raises(ValueError, match=f"To keep its data.*join={own}.*already started with peers=.*empty their"):
         ReplicatedDict(tmp_path, address=own, peers=addresses)

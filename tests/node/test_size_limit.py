@@ -102,7 +102,8 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
         small.close()
         two.close()
         two = start(1, 4000, 10**9)
-        two["after an election"] = one["after an election"] = 1
+        two["after an election"] = 1
+        one["after an election"] = 1
         expect(default(900))
         one.remove_peer(addresses[2])
         expect(10**9)

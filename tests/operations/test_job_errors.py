@@ -34,7 +34,8 @@ def test_causes_are_shown_as_in_a_traceback():
 
 def test_the_text_is_bounded_and_keeps_the_root_cause():
     """Messages may be long, groups wide, and groups and chains deeper than the recursion limit."""
-    long = deep = OSError("full")
+    long = OSError("full")
+    deep = long
     for number in range(50):
         long = caused(ValueError(f"{number}" * 5000), long)
     for number in range(2000):

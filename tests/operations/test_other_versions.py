@@ -277,7 +277,8 @@ def test_the_neighbors_of_an_alias_path_are_kept(d):
     d["v/k"] = {"address": {"city": "Bern", "street": "Marktgasse"}}
     d["v/alone"] = {"address": {"city": "Bern"}}
     view = d.sub("v/", type=Flat, keep_unknown=True)
-    view["k"] = view["alone"] = Flat(address={"city": "Thun"})
+    view["k"] = Flat(address={"city": "Thun"})
+    view["alone"] = Flat(address={"city": "Thun"})
     assert (d["v/k"], d["v/alone"]) == ({"city": "Thun", "address": {"street": "Marktgasse"}}, {"city": "Thun"})
     assert dict(d.sub("v/", type=WiderFlat)["k"]) == {"city": "Thun", "street": "Marktgasse"}
 

@@ -132,7 +132,8 @@ def test_every_read_gives_the_same_object(d):
         reads = [view["list"], view.get("list"), view.setdefault("list"), view.versioned("list").value]
         reads += [*view.values(), view.scan()[0][1], dict(view.items())["list"]]
         assert all(each is value for each in reads)
-        t["new"] = new = []
+        new = []
+        t["new"] = new
         assert t["new"] is new
         new.append(1)
         t.setdefault("other", []).append(2)

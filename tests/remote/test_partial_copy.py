@@ -147,7 +147,8 @@ def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
 def test_a_read_through_the_node_brings_the_earlier_changes_of_copied_keys(node, connect):
     d = connect("flags/")
     for number in range(50):
-        node["flags/a"] = node["users/1"] = number
+        node["flags/a"] = number
+        node["users/1"] = number
         assert d["users/1"] == d["flags/a"] == number
 
 

@@ -74,7 +74,8 @@ def test_only_changes_are_sent(node, d, values):
         d.barrier()
         values.clear()
         with away(d):
-            node["shop/a"] = node["flags/b"] = 2
+            node["shop/a"] = 2
+            node["flags/b"] = 2
             del node["shop/b"]
             node.expire("shop/c", 3600)
         d.barrier()

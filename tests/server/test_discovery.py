@@ -103,7 +103,8 @@ def test_a_cluster_that_is_founded_again_has_another_id(start):
 
 def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, caplog):
     caplog.set_level(logging.INFO, "replidict")
-    *present, absent = addresses = free_addresses(4)
+    addresses = free_addresses(4)
+    *present, absent = addresses
     nodes = [start(address, addresses) for address in present]
     d = nodes[0]
     wait_until(lambda: d.status().waiting_for.startswith(f"an answer from {absent} (Connection refused"), "it asks")
@@ -130,7 +131,8 @@ def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(s
 
 
 def test_a_node_with_another_secret_has_not_answered(start):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     start(second, addresses, secret="another secret", voter_count=1)
     waits_for(
         start(first, addresses, secret=SECRET, voter_count=1), f"{second} and this node were given different secrets"
@@ -161,7 +163,8 @@ def test_a_name_stands_for_all_its_addresses_and_members_keep_their_own_names(st
 
 
 def test_a_certificate_must_be_for_the_address_that_its_node_claims(start, certificates):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     start(second, addresses, tls=certificates.issue("elsewhere", "elsewhere.test"))
     waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
 
@@ -219,7 +222,8 @@ def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
 
 @needs_unix
 def test_a_program_that_attached_before_the_founding_survives_its_node_process(start):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     d = start(first, lambda: addresses, share=True, voter_count=2)
     waits_for(d, second)
     one_cluster([d, start(second, addresses, voter_count=2)])
@@ -229,7 +233,8 @@ def test_a_program_that_attached_before_the_founding_survives_its_node_process(s
 
 
 def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_path):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     with start(first, addresses, "node") as d:
         node_id = d.status().node_id
     for arguments in ({}, {"peers": [second]}, {"join": second}):
@@ -240,7 +245,8 @@ def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_
 
 @needs_unix
 def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_path):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     d = start(first, addresses, "node", voter_count=2)
     waits_for(d, second)
     shutil.rmtree(tmp_path / "node")
@@ -291,7 +297,8 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
 
 
 def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_cluster(start, tmp_path, caplog):
-    survivor, old = addresses = sorted(free_addresses(2))  # the greater address calls first
+    addresses = sorted(free_addresses(2))  # the greater address calls first
+    survivor, old = addresses
     with start(survivor, addresses, "survivor", voter_count=2) as d, start(old, addresses, voter_count=2) as other:
         one_cluster([d, other])
     assert run("recover", str(tmp_path / "survivor"), "--yes").returncode == 0
@@ -303,7 +310,8 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
 
 
 def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
-    first, second = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    first, second = addresses
     d = start(first, first, voter_count=1, options=STEADY)
     one_cluster([d])
     one_cluster([d, other := start(second, addresses, voter_count=1)])
@@ -331,7 +339,8 @@ def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_p
 
 @pytest.mark.slow
 def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
-    old, new = addresses = free_addresses(2)
+    addresses = free_addresses(2)
+    old, new = addresses
     if credentials():
         pytest.skip("the process of the old release has no credentials")
     member = Process(tmp_path / "old", old)

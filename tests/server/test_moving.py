@@ -27,7 +27,8 @@ class Machines:
 
     def open(self, number, address):
         how = {"address": address, "discover": lambda: self.listed, "timeout": 60, **credentials()}
-        d = self.nodes[number] = self._opened.enter_context(ReplicatedDict(self.root / str(number), **how))
+        d = self._opened.enter_context(ReplicatedDict(self.root / str(number), **how))
+        self.nodes[number] = d
         return d
 
     def start_at(self, addresses):

@@ -287,7 +287,8 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
     answered."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
     hosts, asked = with_a_handler(net)
-    hosts[0].wire.clients.room = room = 2 * MAX_FRAME
+    room = 2 * MAX_FRAME
+    hosts[0].wire.clients.room = room
     with Stranger(hosts[0]) as stranger:
         reads, *deaf = [RawClient(net, stranger, hosts[0]) for _ in range(6)]
         for turn in range(1, 5):  # several times, because the operating system buffers some of the data

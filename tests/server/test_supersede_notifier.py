@@ -178,7 +178,8 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     wait_until(lambda: bool(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")), "it is known")
     back = old.open(2)
     wait_until_stopped(back)
-    other["k"] = founder["k"] = 2
+    other["k"] = 2
+    founder["k"] = 2
     wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
     assert len(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
     other.close()

@@ -348,7 +348,8 @@ def test_a_closed_connection_is_forgotten() -> None:
     with other:
         mine.setblocking(False)
         process = Process()
-        connection = process.connection = unix.UnixConnection(mine, poller, process.on_message)  # type: ignore[attr-defined]
+        connection = unix.UnixConnection(mine, poller, process.on_message)
+        process.connection = connection
         connection.send(bytes(10_000_000))
         assert connection.queued > 1_000_000
         left: list[weakref.ref[Any]] = [weakref.ref(process), weakref.ref(connection)]

@@ -80,7 +80,8 @@ class AllFaults(Nemesis):
         for machine in self._cluster.machines.values():
             disk_of(machine).full = False
             disk_of(machine).fault = None
-            machine.before_job = machine.before_step = nothing
+            machine.before_job = nothing
+            machine.before_step = nothing
         for clone in self._cluster.clones:
             clone.crash()
         super().stop()

@@ -63,7 +63,10 @@ class CoordinationChecks:
         self._of_token: dict[int, int] = {}  # token -> request
         self._latest: dict[str, int] = {}  # name of an exclusive lock -> last token
         self._token = 0
-        self.expired = self.granted = self.fenced = self.refused = 0
+        self.expired = 0
+        self.granted = 0
+        self.fenced = 0
+        self.refused = 0
 
     def promised(self, key: object, ttl: float) -> None:
         """Called just before a key with a ttl is stored."""

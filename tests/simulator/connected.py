@@ -62,7 +62,9 @@ class SimulatedEnd:
         self.old_secret = False
         self.unread = 0
         self._free_at = 0.0
-        self.arriving = self._sent = self._delivered = 0
+        self.arriving = 0
+        self._sent = 0
+        self._delivered = 0
         self._in_flight: deque[tuple[Callable[[], None], int]] = deque()  # each event with its bytes
         self.listen(lambda body: None, lambda: None)
 
@@ -205,7 +207,8 @@ class Listeners:
             ours.opened = True
             ours.post(lambda: theirs.dead or self.serving[address].add(theirs))
 
-        ours.other = theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
+        theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
+        ours.other = theirs
         theirs.other = ours
         theirs.token_id = ours.token_id
         self.ends[address].append(theirs)
@@ -229,7 +232,8 @@ class ConnectedProcess:
         copy: tuple[str, ...] | None = None, token_id: str | None = None,
     ) -> None:  # fmt: skip
         """`copy` has the prefixes to copy, or None for all keys."""
-        self.name = self.address = name
+        self.name = name
+        self.address = name
         self.listeners = listeners
         self._world = listeners.world
         self._rate = rate

@@ -78,7 +78,8 @@ class Watch:
         self._user = user
         self._interest = interest
         self.revision = after
-        self._process = process = user.process
+        process = user.process
+        self._process = process
         self._cluster = cluster_of(process)
         self._name = f"a watch of {process.name} on {interest.key or interest.prefix!r}"
         self._is_woken = True
@@ -132,7 +133,8 @@ class User:
         """The newest revision whose changes were missing from a history that its watches have depended on."""
         self._history = self._copy.history
         self._compared = -1
-        self._is_asking = self._stopped = False
+        self._is_asking = False
+        self._stopped = False
         self._lasting: list[Watch] = []
         self._pinned: set[Hashable] = set()  # the pinned key, once the node is sure to know of it
         self._unpin: Callable[[], object] = lambda: None

@@ -51,7 +51,8 @@ class Coordinator:
         node = self._machine.node
         assert node is not None
         node.locks.holder = f"{self._machine.address} {self._machine.incarnation}"
-        self._request = self._lease = None
+        self._request = None
+        self._lease = None
         self._later(self._machine.incarnation)
 
     def _later(self, incarnation: int) -> None:
@@ -135,7 +136,8 @@ class Coordinator:
                 told = True
                 self._checks.told(self._machine, request, shared=shared, permits=permits)
 
-        self._request = request = node.locks.request(spec, woken)
+        request = node.locks.request(spec, woken)
+        self._request = request
         node.locks.ask(request, spec, self._rng.random() < 0.8)
 
     def _fence(self, node: DictCopy) -> None:

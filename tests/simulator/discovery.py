@@ -171,7 +171,8 @@ class EngineSite(Site):
 
     def _add(self, *, voter: bool) -> EngineHost:
         address = f"n{len(self.cluster.machines) + 1}:7000"
-        host = self.hosts[address] = EngineHost(self, address, voter=voter)
+        host = EngineHost(self, address, voter=voter)
+        self.hosts[address] = host
         return host
 
     def _check_members(self, machine: Machine) -> None:
@@ -262,7 +263,8 @@ class EngineSite(Site):
 
     def _write(self, host: EngineHost) -> Write:
         key = f"key {len(self.writes)}"
-        self.writes[key] = write = put(host.machine, len(self.writes), key=key)
+        write = put(host.machine, len(self.writes), key=key)
+        self.writes[key] = write
         return write
 
     def _keep_writing(self) -> None:

@@ -260,7 +260,8 @@ class Site:
         if host.address not in self.twins:
             self.note("duplicated addresses", host.address)
             self.unstable.add(host.address)
-            twin = self.twins[host.address] = Box(self, host.address, voter=host.voter)
+            twin = Box(self, host.address, voter=host.voter)
+            self.twins[host.address] = twin
             twin.core = host.core
             twin.start()
 

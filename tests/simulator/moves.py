@@ -95,7 +95,8 @@ class Moves:
 
     def _write(self, machine: Machine) -> Write:
         key = f"key {len(self.writes)}"
-        self.writes[key] = write = put(machine, len(self.writes), key=key)
+        write = put(machine, len(self.writes), key=key)
+        self.writes[key] = write
         return write
 
     def _read(self, machine: Machine) -> None:

@@ -159,7 +159,8 @@ class Operator:
         some = [address for address in self._free(latest.all) if self._is_known(latest, address)]
         if not some or self._lost is not None or self._cluster.loop.now < self._removal_asked + HEARD_LATE:
             return False
-        address = self._lost = self._rng.choice(some)
+        address = self._rng.choice(some)
+        self._lost = address
         machine = self._cluster.machines[address]
         machine.crash(silently=self._rng.random() < 0.5)
         if latest.node_ids.get(address) is None:

@@ -87,10 +87,11 @@ def test_a_failover_costs_nothing(seed):
         for machine in machines:
             machine.set_rate(rng.uniform(0.96, 1.04))
         copies = [*COPIES.values()] * 2
-        *holders, sleeper = processes = [
+        processes = [
             ConnectedProcess(listeners, f"c{number}", [rng.choice(machines).address], rate=rate, copy=copy)
             for number, (rate, copy) in enumerate(zip((0.96, 1.04, 1.04, 1.0), copies[seed % 3 :], strict=False))
         ]
+        *holders, sleeper = processes
         users = [User(process, Workload(pause=0.4, timeout=(60.0, 60.0)), history) for process in processes]
         until(cluster, lambda: all(process.node for process in processes), "all have their copy")
         interests = Interest(), Interest(prefix="c"), Interest(prefix="never written")

@@ -21,7 +21,8 @@ from tests.support.linearizability import check
 def test_transactions_hold_under_faults() -> None:
     """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that
     the clients got are strictly serializable."""
-    done = conflicts = 0
+    done = 0
+    conflicts = 0
     for seed in range(5):
         violation, some, others = simulate_bank(seed)
         assert violation is None, violation

@@ -38,7 +38,8 @@ class Watcher:
         self.interest = interest
         self.lag = lag
         self.revision = 0
-        self.told = self.losses = 0
+        self.told = 0
+        self.losses = 0
         self._cluster = cluster
         self._rng = rng
         self._checks = cluster.checker.watches
@@ -71,7 +72,10 @@ class Watcher:
             self._cursor.close()
         if self._timer is not None:
             self._timer.cancel()
-        self._cursor = self._machine = self._node = self._timer = None
+        self._cursor = None
+        self._machine = None
+        self._node = None
+        self._timer = None
 
     def _begin(self, node: DictCopy) -> None:
         """Start with the current state or, if the seed says so, with the first change."""

@@ -210,7 +210,8 @@ def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     with ReplicatedDict[str, str](path) as opened:
         with pytest.raises(DiskFull, match=r"disk of this node is full.*Delete keys"):
             for number in range(10_000):
-                opened[f"k{number}"] = stored[f"k{number}"] = "x" * 5000
+                opened[f"k{number}"] = "x" * 5000
+                stored[f"k{number}"] = "x" * 5000
         fill_up(filler)
         assert opened == stored
         del opened["k0"], stored["k0"]

@@ -206,7 +206,8 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
             one._sequence -= 1
             if len(entries) > 1:
                 one.log.truncate(entries[0].index)
-                one._session = one._sequence = 0
+                one._session = 0
+                one._sequence = 0
             one.store.commit()
         elif what < 0.13:
             made = one.snapshot(tmp_path / "snapshot")

@@ -101,7 +101,8 @@ def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest
                     node.perform(cmd.Clear())
                 case 4:
                     node.perform_alone(cmd.OpenSession(b"%d" % number))
-                    node._session = node._sequence = 0
+                    node._session = 0
+                    node._sequence = 0
                 case 5:
                     node.perform_alone(cmd.Tick(node.machine.coordination.clock.now + 1_000))
                 case _:
@@ -282,7 +283,8 @@ def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
             busy = 0.0
             while now < end:
                 node.put("load", now)
-                now = began = max(now, shrinker.next_deadline())
+                now = max(now, shrinker.next_deadline())
+                began = now
                 shrinker.step()
                 busy += now - began
             return busy / (now - start)

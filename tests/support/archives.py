@@ -128,7 +128,8 @@ def _attributes(path):
 
 def _open(path, flags, _):
     handle = paramiko.SFTPHandle(flags)
-    handle.readfile = handle.writefile = path.open("wb" if flags & os.O_WRONLY else "rb")
+    handle.readfile = path.open("wb" if flags & os.O_WRONLY else "rb")
+    handle.writefile = handle.readfile
     return handle
 
 

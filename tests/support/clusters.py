@@ -98,7 +98,8 @@ def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
 
 def set_timeout(d: Dict, seconds: float) -> None:
     """Change the default timeout of an open dict."""
-    core_of(d).timeout = copy_of(d).timeout = seconds
+    core_of(d).timeout = seconds
+    copy_of(d).timeout = seconds
 
 
 @contextmanager

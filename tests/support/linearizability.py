@@ -147,14 +147,16 @@ class _Search:
     which they return."""
 
     def __init__(self, history: Iterable[Operation], initial: State, limit: float) -> None:
-        self.ops = ops = sorted(
+        ops = sorted(
             (op for op in history if op.ret is not None or op.kind not in READS), key=lambda op: (op.end, op.call)
         )
+        self.ops = ops
         self.limit = limit
         self.configurations = 0
         self.furthest = -1
         self.best: list[Operation] = []  # an order that has all operations numbered below `furthest`
-        self.count = count = sum(op.ret is not None for op in ops)
+        count = sum(op.ret is not None for op in ops)
+        self.count = count
         seen = {item for op in ops for item in op.saw()}
         seen.update((op.key, op.argument[0]) for op in ops if op.kind == "compare_and_set")
         seen.update(item for op in ops if op.kind == "transact" for item in op.argument[0])
@@ -286,7 +288,8 @@ class _Search:
             if number < self.count:
                 self.placed ^= 1 << number
                 for event in (number + self.count, number):
-                    self.after[self.before[event]] = self.before[self.after[event]] = event
+                    self.after[self.before[event]] = event
+                    self.before[self.after[event]] = event
 
     def _count(self, shape: int, by: int) -> None:
         for item in self.writes[shape]:

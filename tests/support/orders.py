@@ -20,7 +20,9 @@ def place(t, jobs, name):
     """Store an order and its job, unless the order exists. All orders conflict with each other."""
     if f"orders/{name}" in t:
         return
-    t[f"orders/{name}"] = t["order count"] = t.get("order count", 0) + 1
+    count = t.get("order count", 0) + 1
+    t[f"orders/{name}"] = count
+    t["order count"] = count
     jobs.put(name, t)
     if name.startswith("aborted"):
         raise Aborted

@@ -107,11 +107,12 @@ class Parts:
         self.now = 0.0
         self.network = Recorder()
         self.restarts = 0
-        self.state = state = RaftState(
-            store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"), Listener()
-        )
-        self.outbox = outbox = Outbox(state, self.network)
-        self.log = log = ReplicatedLog(state, self.network)
+        state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"), Listener())
+        self.state = state
+        outbox = Outbox(state, self.network)
+        self.outbox = outbox
+        log = ReplicatedLog(state, self.network)
+        self.log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)
         background = Workers("never started", 1)

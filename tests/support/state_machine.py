@@ -167,7 +167,8 @@ class Log:
         self.machine = opened()
 
     def _take_changes(self) -> Changes:
-        self.changes = changes = self.machine.take_changes()
+        changes = self.machine.take_changes()
+        self.changes = changes
         told = [*chain(*self.machine.take_events())]
         if not changes.cleared and not changes.deleted:
             assert told == changes.rows

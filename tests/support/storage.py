@@ -60,7 +60,8 @@ class Rig:
             self.replayed = self.log.last_index - self.store.applied.index
             self.apply(self.log.entries_from(self.store.applied.index + 1, 1 << 62))
             self.close_files = files.pop_all().close
-        self._session = self._sequence = 0
+        self._session = 0
+        self._sequence = 0
 
     def close(self) -> None:
         self.store.close()
@@ -131,7 +132,8 @@ class Rig:
         """Install a snapshot, and load it into the state machine. The next write opens a new session."""
         self.store.install(f"{snapshot.path.as_uri()}?mode=ro")
         self.store.load_into(self.machine)
-        self._session = self._sequence = 0
+        self._session = 0
+        self._sequence = 0
 
     def wal(self) -> bytes:
         """Return the current write-ahead log."""

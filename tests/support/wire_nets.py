@@ -119,7 +119,8 @@ class Host:
         self.members_are = farewell
         self.release_refusal = lambda address, release: None
         self.process_refusal = lambda address, process: None
-        self.identify = self.log_refusal = lambda *arguments: None
+        self.identify = lambda *arguments: None
+        self.log_refusal = self.identify
         self.name_of = lambda node_id, address: address
         self.address_of = str
         self.last_index = int

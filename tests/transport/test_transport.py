@@ -410,7 +410,8 @@ def test_simultaneous_calls_settle(net: Net) -> None:
         net.round()
         for release in releases:
             release()
-        one.wire._wake = two.wire._wake = 0.0
+        one.wire._wake = 0.0
+        two.wire._wake = 0.0
         for _ in range(60):
             one_event(rng.choice((one, two)), rng)
             net.now += 0.001

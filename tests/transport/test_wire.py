@@ -292,7 +292,8 @@ def test_bad_certificates(who: str, what: str, certificates: Certificates) -> No
         reason = "expired"
     elif what == "TLS 1.2":
         assert bad.client is not None
-        bad.client.minimum_version = bad.client.maximum_version = ssl.TLSVersion.TLSv1_2
+        bad.client.minimum_version = ssl.TLSVersion.TLSv1_2
+        bad.client.maximum_version = ssl.TLSVersion.TLSv1_2
         reason = "UNSUPPORTED_PROTOCOL"
     else:
         bad.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -46,7 +46,8 @@ def read_toml(text: str, longest_entry: int) -> Iterator[FileEntry]:
 def _check_tokens(text: str, longest_entry: int) -> None:
     """Refuse what `tomllib` can't handle. Its time and memory are quadratic in the parts of a dotted key. It needs
     over a hundred bytes for each digit of a number, and minutes for an array that is far too large for a node."""
-    depth = items = 0
+    depth = 0
+    items = 0
     for token in _TOKEN.finditer(text):
         start, end = token.span()
         depth += (token.lastgroup == "open") - (token.lastgroup == "close")

@@ -43,7 +43,10 @@ class ReplidictBackend(KeyValueStoreBackend):
     """Stores results, groups and chords in the dict."""
 
     key_t = staticmethod(bytes_to_str)
-    supports_autoexpire = supports_native_join = supports_result_compression = supports_failure_expires = True
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
     is_async = True  # lets a group call its `then` callbacks
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:

@@ -101,10 +101,13 @@ class Scheduler(beat.Scheduler):
         self._arguments, self._prefix, self._ttl = _settings_of(app)
         self._name = f"{socket.gethostname()}:{os.getpid()}:{uuid.uuid4().hex[:8]}"
         self._sender: str | None = None  # the name of the sender, as last seen
-        self._renew_at = self._rest_until = self._log_at = -math.inf  # by the monotonic clock
+        self._renew_at = -math.inf  # by the monotonic clock
+        self._rest_until = -math.inf
+        self._log_at = -math.inf
         self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
         self._claim: tuple[ScheduleEntry, _Record] | None = None  # a run that may be claimed, and has not been sent
-        self._send_failed = self._was_connected = False
+        self._send_failed = False
+        self._was_connected = False
         super().__init__(app, *args, **kwargs)
 
     @override

@@ -39,7 +39,8 @@ class ResultQuota:
         self._site = site
         self._prefix = site.folder("results")
         self._max_bytes = site.max_bytes
-        self._check_at = self._bytes_until_check = 0.0
+        self._check_at = 0.0
+        self._bytes_until_check = 0.0
 
     def ensure(self) -> None:
         """Set the quota, unless that has been done."""

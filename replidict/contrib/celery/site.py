@@ -145,7 +145,8 @@ class Site:
         """Assume an outage for a while if a call has failed after a long wait."""
         if (now := time.monotonic()) - began > self._timeout / 2:
             self._outage_cause = "another write timed out" if isinstance(error, OutcomeUnknown) else str(error)
-            self._outage_until = self._retrying.until = now + 1.5 * self._timeout
+            self._outage_until = now + 1.5 * self._timeout
+            self._retrying.until = self._outage_until
 
     def check_available(self) -> None:
         """A circuit breaker for senders: during an outage, one thread probes the cluster, and the others get

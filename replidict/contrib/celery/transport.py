@@ -45,7 +45,8 @@ class ReplidictTransport(virtual.Transport):
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
-    connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, ClusterUnavailable)
+    connection_errors = (*virtual.Transport.connection_errors, ClusterUnavailable)
+    recoverable_connection_errors = connection_errors
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)

@@ -44,8 +44,14 @@ RESULT_BYTES_MAX = 64 * 1024 * 1024
 """If the results of one batch reach this size, its remaining operations are refused. If all sessions of a token keep
 more, the oldest results are dropped."""
 
-LEASES_MAX = REQUESTS_MAX = SERIES_MAX = 10_000
-"""How many leases a token may have, how many requests for locks and jobs, and how many queues and streams."""
+LEASES_MAX = 10_000
+"""How many leases a token may have."""
+
+REQUESTS_MAX = 10_000
+"""How many requests for locks and jobs a token may have."""
+
+SERIES_MAX = 10_000
+"""How many queues and streams a token may have."""
 
 LONG_REQUESTS_MAX = 1000
 """Once a token has this many requests, further ones must be short."""
@@ -123,7 +129,8 @@ class TokenGuard:
         self._coordination = keys.coordination
         self.token = token
         self._access = token.access
-        self._new_requests = self._sum_bytes = 0
+        self._new_requests = 0
+        self._sum_bytes = 0
         self._new_series: set[str] = set()
 
     def admit(self, operation: cmd.Operation) -> cmd.Operation | None:

@@ -82,9 +82,11 @@ class TokenTable:
 
     def _add(self, token: TokenRecord) -> None:
         self.sessions.setdefault(token.id, {})
-        self.by_id[token.id] = self.by_name[token.access.name] = token
+        self.by_id[token.id] = token
+        self.by_name[token.access.name] = token
         if token.deadline is not None:
-            number = self._numbers[token.id] = self._next_number()
+            number = self._next_number()
+            self._numbers[token.id] = number
             self._clock.tokens.set(number, token.deadline)
 
     def remove(self, token: TokenRecord, why: str) -> None:
@@ -129,5 +131,6 @@ class TokenTable:
         for _, data in tokens:
             self._add(msgspec.msgpack.decode(data, type=TokenRecord))
         for session, data in sessions:
-            token_id = self.owners[session] = msgspec.msgpack.decode(data, type=str)
+            token_id = msgspec.msgpack.decode(data, type=str)
+            self.owners[session] = token_id
             self.sessions[token_id][session] = 0

@@ -58,7 +58,8 @@ class Evictor:
         """Switch to these accounts. Only the keys with `prefix` may have had other accounts in the `old` table."""
         keys = self._keys
         if not accounts:
-            keys.quotas = keys.coordination.queues.on_resize = None
+            keys.quotas = None
+            keys.coordination.queues.on_resize = None
             return
         moved: Collection[Hashable] = keys.keys_under(prefix) if prefix else keys.items
         is_nested = any(prefix.startswith(each.prefix) and each.prefix != prefix for each in accounts)

@@ -63,7 +63,8 @@ def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
 
 def total_of(growth: KeyGrowth) -> tuple[int, int]:
     """Add up the growth of all keys."""
-    added = for_ttls = 0
+    added = 0
+    for_ttls = 0
     for size, for_ttl in growth.values():
         added += size
         for_ttls += for_ttl

@@ -62,7 +62,8 @@ class WriteOrder:
 
     def discard(self, item: Item) -> bool:
         """Remove an item. Returns whether it was in the set."""
-        at = index = 0
+        at = 0
+        index = 0
         run = self._runs[0]
         if not run or run[0] is not item:
             rank = _rank(item)

@@ -71,7 +71,8 @@ class Subscriber(ABC):
         """Whether the process was told that it may use this node."""
         self.feed: Feed | None = None
         """None until the process uses the dict, and after it has gone."""
-        self.requests = self.unread_replies = 0
+        self.requests = 0
+        self.unread_replies = 0
         self.oldest_state = 0
         """The process must not be sent a state from before this log index."""
         self.term_id: str | None = None
@@ -81,14 +82,16 @@ class Subscriber(ABC):
         """The last renewal that the process has asked for."""
         self.status: bytes | None = None
         """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
-        self.watchers = self.queued_writes = 0
+        self.watchers = 0
+        self.queued_writes = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
         self.token: TokenRecord | None = None
         """The access token with which the process has connected, if any."""
         self.program = ""
         """What the process calls itself, if it has said so."""
-        self.reads = self.writes = 0
+        self.reads = 0
+        self.writes = 0
         self.counted = 0, 0
         """The session and sequence number of the last batch in `writes`, so that a resent one doesn't count twice."""
 
@@ -257,7 +260,8 @@ class CopyFeed(ABC, Generic[Served]):
 
         if process.renewal is not None and not process.renewal.answered:
             proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
-        process.renewal = write = Write(operation, 16 * len(leases), answered)
+        write = Write(operation, 16 * len(leases), answered)
+        process.renewal = write
         with suppress(ReplidictError):  # raised if the node is read-only
             proposals.submit(write, first=True, is_call=False)
         self._request_full_step()

@@ -152,7 +152,8 @@ class EffectFeed(Feed):
         self._requests: dict[int, str | None] = {}
         self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
         # What the next update must have.
-        self._has_news = self._needs_whole = True
+        self._has_news = True
+        self._needs_whole = True
         self._resume: msg.Resume | None = None
         self._new_prefixes: list[str] = []
         self._owed_index = 0
@@ -182,7 +183,8 @@ class EffectFeed(Feed):
             self._resume = wanted.resume
         self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
         for number, encoded in wanted.pins:
-            key = self._pins[number] = canonical_key(encoded)
+            key = canonical_key(encoded)
+            self._pins[number] = key
             self._taps[number] = Tap(history, Interest(frozenset([key])), self._notify, history.newest, is_watch=False)
             self._changed_keys[key] = None
             _add(feeds.of_pin, key, self)

@@ -145,7 +145,8 @@ class LogFeed(Feed):
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
         items = map(itemgetter(1), machine.pairs())
         self._state_steps = self._send_state(header, machine.system_rows.pairs(), items)
-        self.sent = self._feeds.catching_up[self] = applied
+        self.sent = applied
+        self._feeds.catching_up[self] = applied
         self.state_bytes = 0
 
     def _send_state(

@@ -60,7 +60,8 @@ class PendingQueries:
         self._quick: dict[int, Query] = {}
         self._scans: dict[int, Query] = {}
         self._scanning: int | None = None
-        self._is_working = self._has_ended = False
+        self._is_working = False
+        self._has_ended = False
         self.answers: dict[int, tuple[int, fx.Answer]] = {}
         """The finished answers, each with the index from which on it may be sent."""
         self.pages: Stream | None = None
@@ -84,7 +85,8 @@ class PendingQueries:
             else:
                 self._finish(fx.Answer(number, error=pack(read.error)))
 
-        read = self._reads[number] = Read(confirmed, applied=True)
+        read = Read(confirmed, applied=True)
+        self._reads[number] = read
         try:
             if is_current(self._node):
                 read.answer()
@@ -111,14 +113,16 @@ class PendingQueries:
         for table in (self._quick, self._scans, self.answers):
             table.pop(number, None)
         if number == self._scanning:
-            self._scanning = self.pages = None
+            self._scanning = None
+            self.pages = None
 
     def end(self) -> None:
         """Give up all queries, because the process has gone."""
         self._has_ended = True
         for number in [*self._reads, *self._scans]:
             self.cancel(number)
-        self._scanning = self.pages = None
+        self._scanning = None
+        self.pages = None
 
     def due(self) -> list[int]:
         """Return the numbers of the queries that the next update will answer."""

@@ -172,7 +172,9 @@ class TokenFeed(EffectFeed):
 
     def _grant_rights(self) -> None:
         """Tell the process what it may do, and copy what it may now read."""
-        access = self._access = self._queries.access = self._token.access
+        access = self._token.access
+        self._access = access
+        self._queries.access = access
         self._connection.send(msg.encode(msg.Granted(access.name, access.read, access.write, self._token.generation)))
         self._copy(access.visible(*self._wanted))
 

@@ -281,7 +281,8 @@ class Machine:
         self.cluster.trace.note(self.address, "new disk", beginning.node_id)
         self.disk.destroy()
         self.disk = self._new_disk(beginning)
-        self.removed = self.diskless = False
+        self.removed = False
+        self.diskless = False
 
     def move(self, address: str) -> None:
         """Give the machine another address, while the process is not running."""
@@ -646,7 +647,8 @@ class World:
 
     def add(self, address: str, beginning: InitialState) -> Machine:
         """Add a machine, without starting its node."""
-        machine = self.machines[address] = Machine(self, address, beginning)
+        machine = Machine(self, address, beginning)
+        self.machines[address] = machine
         self.network.ends[address] = machine
         for hook in self.on_machine:
             hook(machine)

@@ -78,7 +78,9 @@ class Channel:
     def __init__(self) -> None:
         self.last_arrival = 0.0
         self.busy_until = 0.0  # when the last message will have left the sender (rule 7)
-        self.sent = self.delivered = self.bytes = 0
+        self.sent = 0
+        self.delivered = 0
+        self.bytes = 0
         self.lost_after: int | None = None  # messages with a greater number are lost
         self.stalled: list[tuple[int, Kind, bytes]] = []
 
@@ -387,7 +389,8 @@ class Network:
         begins = max(channel.busy_until, now)
         channel.busy_until = begins + len(data) / self.bandwidth.get((sender, receiver), inf)
         delay = self._delay(sender, receiver)
-        channel.last_arrival = at = max(channel.last_arrival, channel.busy_until + delay)
+        at = max(channel.last_arrival, channel.busy_until + delay)
+        channel.last_arrival = at
         self.loop.at(at, partial(self._arrive, connection, receiver, channel.sent, kind, data))
         if channel.busy_until - begins > TRICKLE_INTERVAL:
             self.loop.at(begins + delay, partial(self._trickle, connection, receiver, channel.sent))

@@ -57,8 +57,13 @@ class _SimulatedRunner:
     def _unsupported(self) -> NoReturn:
         _not_simulated()
 
-    path = futures = cluster = backups = stop_callbacks = property(_unsupported)
-    close = close_unreferenced = _unsupported
+    path = property(_unsupported)
+    futures = property(_unsupported)
+    cluster = property(_unsupported)
+    backups = property(_unsupported)
+    stop_callbacks = property(_unsupported)
+    close = _unsupported
+    close_unreferenced = _unsupported
 
 
 def _waits(*arguments: object, **named: object) -> NoReturn:
@@ -78,8 +83,23 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     def __init__(self, node: RaftNode) -> None:
         self._use(_SimulatedCore(_SimulatedRunner(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
 
-    set = submit = transaction = transact = lease = lock = semaphore = run_as_leader = watch = _waits
-    barrier = wait_ready = members = add_peer = remove_peer = transfer_leadership = backup = close = _waits
+    set = _waits
+    submit = _waits
+    transaction = _waits
+    transact = _waits
+    lease = _waits
+    lock = _waits
+    semaphore = _waits
+    run_as_leader = _waits
+    watch = _waits
+    barrier = _waits
+    wait_ready = _waits
+    members = _waits
+    add_peer = _waits
+    remove_peer = _waits
+    transfer_leadership = _waits
+    backup = _waits
+    close = _waits
 
     @override
     def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
@@ -136,7 +156,12 @@ class ProgramDict(AsyncDict[Any, Any]):
         super().__init__(SimulatedDict(node))
         self._driver = _TracingDriver(self._core, partial(trace.note, name))
 
-    members = add_peer = remove_peer = transfer_leadership = backup = close = _not_simulated
+    members = _not_simulated
+    add_peer = _not_simulated
+    remove_peer = _not_simulated
+    transfer_leadership = _not_simulated
+    backup = _not_simulated
+    close = _not_simulated
 
     @override
     async def snapshot(self, *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[Any, Any]:

@@ -130,7 +130,8 @@ class Snapshots(Story):
         return [self.take_snapshots]
 
     def take_snapshots(self) -> Iterator[str]:
-        backups.EVERY = backups.POLL_INTERVAL = 0.05
+        backups.EVERY = 0.05
+        backups.POLL_INTERVAL = 0.05
         d = self.open(snapshot_retain=1)
         yield "first snapshots"
         seen: set[str] = set()

@@ -47,7 +47,8 @@ def withhold_until_confirmed() -> Replacements:
 def keep_session(machine: StateMachine, number: int, session: Session) -> None:
     """Make this session the most recently used one."""
     del machine.sessions[number]
-    machine.sessions[number] = machine._changes.sessions[number] = session
+    machine.sessions[number] = session
+    machine._changes.sessions[number] = session
 
 
 @mutant("6.3", 25)

@@ -76,7 +76,8 @@ def begin_anew_after_a_snapshot() -> Replacements:
     """A watcher misses the changes that a snapshot skips, and gets no `HistoryLost`."""
 
     def restart_pass(self: History) -> None:
-        self.newest = self.announced = self._machine.revision
+        self.newest = self._machine.revision
+        self.announced = self._machine.revision
 
     yield History, "reset", restart_pass
 
