@@ -30,7 +30,7 @@ from replidict.protocol import copy_messages
 from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import encode
 from replidict.runtime.cancellation import interruptible
-from replidict.runtime.operating_system import sync
+from replidict.runtime.operating_system import sync, system_timeout
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.storage.atomic_files import private
@@ -396,7 +396,7 @@ def _left(deadline: float) -> float:
     left = deadline - clock()
     if left <= 0:
         raise TimeoutError
-    return left
+    return system_timeout(left)
 
 
 def _targets(address: str, host: str, port: int, deadline: float) -> list[Target]:

@@ -31,6 +31,7 @@ from replidict.operations.answers import asking, before_write
 from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, seconds_of, text_of, ttl_of
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import SECONDS_MAX
 from replidict.runtime.threads import in_node_thread
 from replidict.status import LockInfo
 
@@ -314,7 +315,7 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
         return True, None
     if not timeout >= 0:
         raise ValueError("timeout value must be a non-negative number")
-    if timeout > threading.TIMEOUT_MAX:
+    if timeout > SECONDS_MAX:
         raise OverflowError("timeout value is too large")
     return True, timeout
 

@@ -94,7 +94,7 @@ AHEAD_FOR = 0.1
 """How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
 
 FOR_EVER = 30 * 86_400.0
-"""A timeout that outlasts an outage, in seconds (rule 6). Windows can't wait for much longer."""
+"""A timeout that outlasts an outage, in seconds (rule 6)."""
 
 STOPPED = "its worker was stopped, and has given it back"
 

@@ -24,6 +24,7 @@ from replidict.archive.places import Folder
 from replidict.archive.urls import without_credentials
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import sqlite_uri
 from replidict.storage import schema, snapshot
 from replidict.storage.atomic_files import private
 from replidict.storage.damage import FAILURES
@@ -80,7 +81,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
-                with closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1&mode=ro", uri=True)) as db:
+                with closing(sqlite3.connect(f"{sqlite_uri(path)}?immutable=1&mode=ro", uri=True)) as db:
                     metadata = schema.read_metadata(schema.metadata_rows(db))
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id

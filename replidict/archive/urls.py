@@ -30,6 +30,7 @@ from typing_extensions import override
 
 from replidict.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.errors import StorageError
+from replidict.runtime.operating_system import path_in_url
 from replidict.runtime.paths import expand_home
 from replidict.runtime.threads import clock
 from replidict.storage.damage import describe_error
@@ -77,7 +78,7 @@ def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
         return Folder(expand_home(location).absolute())
     url = os.fsdecode(location)
     if url.startswith("file://"):
-        return Folder(Path(unquote(url.removeprefix("file://"))).absolute())
+        return Folder(Path(path_in_url(url.removeprefix("file://"))).absolute())
     return RemoteFolder(_FileSystem(url))
 
 

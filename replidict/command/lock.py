@@ -18,7 +18,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -37,6 +36,7 @@ from replidict.command.options import Protection, Seconds, node_options, nodes_o
 from replidict.command.output import LOST, NO_ANSWER, Failure, as_unreachable
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT
+from replidict.runtime.operating_system import SECONDS_MAX
 from replidict.runtime.threads import clock
 
 if sys.platform == "win32":
@@ -189,7 +189,7 @@ def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: flo
     """Wait for the lock for up to `seconds`. Raises `Failure` if somebody else has it, or there is no majority."""
     deadline = clock() + seconds
     while True:
-        if not wanted.acquire(timeout=None if seconds > threading.TIMEOUT_MAX else max(deadline - clock(), 0.0)):
+        if not wanted.acquire(timeout=None if seconds > SECONDS_MAX else max(deadline - clock(), 0.0)):
             _fail_unless_free(d, wanted.name)
             continue
         held = wanted.held

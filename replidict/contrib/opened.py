@@ -30,6 +30,7 @@ from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, 
 from replidict.contrib.entries import TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
+from replidict.runtime.operating_system import system_timeout
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE = signature(ReplicatedDict)
@@ -217,7 +218,7 @@ def opened(source: Source) -> ReplicatedDict[str, Any]:
         return d
     # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
     lock = _opening
-    if not lock.acquire(timeout=source.timeout if "connect" in source.arguments else -1):
+    if not lock.acquire(timeout=system_timeout(source.timeout) if "connect" in source.arguments else -1):
         raise ReadTimeout(f"this process has not connected to {source.place} yet: check that the nodes are reachable")
     try:
         return _open(source) if (d := _usable(source)) is None else d
@@ -253,7 +254,7 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
 
 
 def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
-    timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), _close_replaced)
+    timer = threading.Timer(system_timeout(seconds), _close_replaced)
     timer.args = [timer]
     timer.daemon = True
     _replaced[timer] = d

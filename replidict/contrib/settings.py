@@ -14,10 +14,11 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 from replidict import Options, SecurityError
 from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, read_secret, token_text
+from replidict.runtime.operating_system import path_in_url
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -54,7 +55,7 @@ def parse_url(url: str) -> dict[str, Any]:
         for name, texts in parse_qs(parts.query, keep_blank_values=True).items()
         if texts[-1] or name == "peers"
     }
-    return settings | {"path": unquote(parts.path) or None}
+    return settings | {"path": path_in_url(parts.path) or None}
 
 
 def settings_of(location: Location | None, arguments: Mapping[str, Any]) -> dict[str, Any]:

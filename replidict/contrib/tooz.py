@@ -45,6 +45,7 @@ from replidict import (
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import argument_of, parse_url
+from replidict.runtime.operating_system import SECONDS_MAX
 
 GROUPS = "tooz/groups/"
 """The prefix of the keys of groups."""
@@ -372,7 +373,7 @@ class ReplidictLock(locking.Lock):
         if timeout is None and not isinstance(blocking, bool):
             timeout = blocking
         # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
-        seconds = -1 if timeout is None or timeout == -1 or timeout > threading.TIMEOUT_MAX else max(timeout, 0)
+        seconds = -1 if timeout is None or timeout == -1 or timeout > SECONDS_MAX else max(timeout, 0)
         with _translated():
             lock = self._dict().lock(self._in_cluster, ttl=self._ttl, shared=shared)
             if not (lock.acquire(True, seconds) if blocking else lock.acquire(False)):

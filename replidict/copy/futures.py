@@ -40,6 +40,7 @@ from replidict.machine import commands as cmd
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.operating_system import system_timeout
 from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread
 
 logger = Logger(__name__)
@@ -287,7 +288,7 @@ class Futures:
         if not under_way:
             return None
         self._idle = False
-        return max(under_way[0].deadline - clock(), 0.0)
+        return system_timeout(max(under_way[0].deadline - clock(), 0.0))
 
     def _expire(self) -> None:
         """Resolve the futures whose timeout has expired."""

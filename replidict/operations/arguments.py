@@ -6,7 +6,6 @@ import inspect
 import math
 import re
 import sys
-import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -23,6 +22,7 @@ from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
+from replidict.runtime.operating_system import SECONDS_MAX
 from replidict.security import (
     TLS,
     Secret,
@@ -258,8 +258,8 @@ def member_to_join(
 def seconds_of(value: Seconds, name: str) -> float:
     """Check a timeout in seconds, and return it. Raises `ValueError` if it is invalid."""
     value = as_seconds(value)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= threading.TIMEOUT_MAX:
-        raise ValueError(f"{name}={brief(value)}: must be a number of seconds from 0 to {threading.TIMEOUT_MAX:.0f}")
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= SECONDS_MAX:
+        raise ValueError(f"{name}={brief(value)}: must be a number of seconds from 0 to {SECONDS_MAX}")
     return value
 
 

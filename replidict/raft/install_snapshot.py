@@ -38,6 +38,7 @@ from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import sqlite_uri
 from replidict.runtime.progress import no_progress
 from replidict.runtime.threads import Background, Call
 from replidict.storage import log, snapshot
@@ -384,7 +385,7 @@ class InstallSnapshot:
             check_snapshot(state, self._machine, loaded)
             self._outbox.commit_and_send()
             try:
-                state.store.install(f"{incoming.path.absolute().as_uri()}?mode=ro")
+                state.store.install(f"{sqlite_uri(incoming.path)}?mode=ro")
             except (sqlite3.Error, MemoryError) as not_opened:
                 self._postpone(peer, message, not_opened)
                 return

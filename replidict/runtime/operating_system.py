@@ -13,6 +13,8 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import re
+import signal
 import socket
 import struct
 import sys
@@ -23,6 +25,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from urllib.parse import unquote
 
 from replidict.runtime import nonblocking
 
@@ -68,6 +71,17 @@ def boot_id() -> str | None:
         return None
 
 
+SECONDS_MAX = 9_223_372_036
+"""The longest duration that a caller may give, on every system. It is `threading.TIMEOUT_MAX` of Linux."""
+
+_LONGEST_WAIT = 2_000_000 if sys.platform == "win32" else SECONDS_MAX
+
+
+def system_timeout(seconds: float) -> float:
+    """Shorten a timeout to what the system's sockets, locks and queues accept. On Windows, that is about 23 days."""
+    return min(seconds, _LONGEST_WAIT)
+
+
 SIGNALS_EVERY = 0.1
 """On Windows, a thread that waits for a lock wakes up at this interval, in seconds, to handle signals (rule 3)."""
 
@@ -87,7 +101,26 @@ if sys.platform == "win32":
     acquire = _acquire
 
 
+def signal_self(number: int) -> None:
+    """Have this process handle a signal, as if another one had sent it."""
+    if sys.platform == "win32":
+        signal.raise_signal(number)  # `os.kill` would end the process at once
+    else:
+        os.kill(os.getpid(), number)
+
+
 # -- files ------------------------------------------------------------------------------------------------------------
+
+
+def sqlite_uri(path: Path) -> str:
+    """Return the URI with which SQLite opens a file. It takes no host, so a network share goes into the URI's path."""
+    return re.sub("^file://(?!/)", "file:////", path.absolute().as_uri())
+
+
+def path_in_url(quoted: str) -> str:
+    """Return the file name for the path of a URL. On Windows, `/C:/folder` stands for `C:/folder`."""
+    path = unquote(quoted)
+    return re.sub("^/(?=[A-Za-z]:)", "", path) if sys.platform == "win32" else path
 
 
 def lock(descriptor: int, *, shared: bool = False) -> None:

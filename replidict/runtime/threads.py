@@ -92,7 +92,7 @@ class Latch:
         self._waiting.append(mine)
         try:
             if not self.is_set:
-                acquire(mine, True, -1 if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX))
+                acquire(mine, True, -1 if timeout is None else min(max(timeout, 0.0), operating_system.SECONDS_MAX))
         finally:
             try:
                 self._waiting.remove(mine)

@@ -54,7 +54,7 @@ from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.memory import memory_limit
-from replidict.runtime.operating_system import boot_id
+from replidict.runtime.operating_system import boot_id, sqlite_uri
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcessState
@@ -529,7 +529,7 @@ def _connect_store(
 
     def check_rows(db: sqlite3.Connection) -> None:
         mark = read_mark(directory.path) if durability == "fsync" else None
-        checked[db] = Store(db, file.as_uri(), log_retain=log_retain, mark=mark)
+        checked[db] = Store(db, sqlite_uri(file), log_retain=log_retain, mark=mark)
         checked[db].preload()
 
     connection = connect(file, durability, check_rows)
@@ -540,7 +540,7 @@ def _connect_store(
         open_files = OpenFiles(file)
     except OSError as error:
         raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
-    store = checked.get(connection) or Store(connection, file.as_uri(), log_retain=log_retain, mark=wal.mark)
+    store = checked.get(connection) or Store(connection, sqlite_uri(file), log_retain=log_retain, mark=wal.mark)
     store.attach(file, wal, open_files)
     return store
 

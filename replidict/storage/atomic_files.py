@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from replidict.errors import StorageError
-from replidict.runtime.operating_system import BINARY, sync
+from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
 from replidict.runtime.paths import expand_home
 
 
@@ -107,6 +107,6 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     nobody may read the file before it is complete."""
     make_private(path)
     # Without `uri=True`, some builds of SQLite can't attach another file by its URI.
-    with closing(sqlite3.connect(path.absolute().as_uri(), uri=True, isolation_level=None)) as db:
+    with closing(sqlite3.connect(sqlite_uri(path), uri=True, isolation_level=None)) as db:
         db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         yield db

@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import sync
+from replidict.runtime.operating_system import path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
 from replidict.storage.write_ahead_log import (
@@ -82,15 +82,14 @@ class NodeConnection(sqlite3.Connection):
 @contextmanager
 def _keeping_wal(file: Path) -> Iterator[sqlite3.Connection]:
     """Open a read-only connection. While it is open, closing a writable one changes no file."""
-    with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True, timeout=DYING)) as reader:
+    with closing(sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=DYING)) as reader:
         schema.format_of(reader)  # SQLite locks the file at the first read
         yield reader
 
 
 def path_of(uri: str) -> Path:
     """Return the path in the URI of a database."""
-    path = unquote(urlsplit(uri).path)
-    return Path(path.removeprefix("/") if sys.platform == "win32" else path)
+    return Path(path_in_url(urlsplit(uri).path))
 
 
 def connect(
@@ -115,7 +114,7 @@ def connect(
             reader = until_emptied.enter_context(_keeping_wal(file))
             check_format(schema.format_of(reader), file)  # the log may contain a later format than the database
         db = sqlite3.connect(
-            f"{file.absolute().as_uri()}?mode=rw&psow=1",
+            f"{sqlite_uri(file)}?mode=rw&psow=1",
             uri=True,
             isolation_level=None,
             timeout=DYING,

@@ -23,7 +23,7 @@ import msgspec
 from replidict.errors import DamagedStorageError, RemovedError, StorageError
 from replidict.errors import InUseError as InUseError  # earlier releases pickled it under this name
 from replidict.protocol.discovery_messages import Promises
-from replidict.runtime.operating_system import sync
+from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
 from replidict.runtime.paths import expand_home
 from replidict.security import named_among
@@ -240,7 +240,7 @@ def level_of(path: Path) -> int:
 
 
 def _peek(file: Path) -> sqlite3.Connection:
-    return sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True, timeout=1)
+    return sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=1)
 
 
 def read_note(path: Path) -> str:

@@ -24,7 +24,7 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import Entry
-from replidict.runtime.operating_system import lock
+from replidict.runtime.operating_system import lock, sqlite_uri
 from replidict.storage import atomic_files, directory, schema
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import check_format, check_inside, check_log, check_outside, connect, is_unsynced
@@ -285,7 +285,7 @@ def _tables_of(db: sqlite3.Connection) -> Database:
 def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
     """Return a URI with which SQLite can read this file without changing it (rule 1). Any files that are created for
     this are removed when `ends` is closed, except those that a node may be using, unless the caller `has_lock`."""
-    uri = file.absolute().as_uri()
+    uri = sqlite_uri(file)
     shm = Path(f"{file}-shm")
     if not wal_of(file).exists():
         return f"{uri}?immutable=1"
@@ -308,7 +308,7 @@ def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
             f"{file}: can't be read where it is, nor copied to {temporary.parent}: {error}. Set TMPDIR to a directory "
             "that has room for it"
         ) from error
-    return copied.as_uri()
+    return sqlite_uri(copied)
 
 
 def _log(
@@ -371,7 +371,7 @@ def _checked_store(db: sqlite3.Connection, file: Path, mark: HighWaterMark | Non
     """Check everything in an open file but the rows of the state. Raises `StorageError`."""
     check_format(schema.format_of(db), file)
     check_inside(db, file)
-    return Store(db, file.absolute().as_uri(), log_retain=0, mark=mark)
+    return Store(db, sqlite_uri(file), log_retain=0, mark=mark)
 
 
 class Finding(NamedTuple):

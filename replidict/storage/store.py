@@ -33,6 +33,7 @@ from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.protocol.peer_messages import Acknowledged, Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
+from replidict.runtime.operating_system import path_in_url, sqlite_uri
 from replidict.storage import atomic_files, disk_space, large_values, log, schema, state_table
 from replidict.storage.damage import (
     DISK_ADVICE,
@@ -83,7 +84,7 @@ class Store:
         """
         self.uri = uri if "?" in uri else f"{uri}?mode=ro"
         """The URI with which other connections can open the file for reading."""
-        self.name = uri.removeprefix("file://")
+        self.name = path_in_url(uri.removeprefix("file://"))
         self.log_retain = log_retain
         # The log keeps all entries after the lowest of these indices. The keys name the tasks that need the entries.
         self.wanted_after: dict[str, int] = {}
@@ -573,7 +574,7 @@ class Store:
             raise OSError(str(self._failed))
         with atomic_files.new_database(target) as copy:
             self._db.backup(copy)
-        return f"{target.absolute().as_uri()}?immutable=1"
+        return f"{sqlite_uri(target)}?immutable=1"
 
     # -- room on the disk -------------------------------------------------------------------------------------------
 

@@ -60,6 +60,7 @@ from replidict.runtime.operating_system import (
     read_at,
     read_from_disk,
     share_range,
+    sqlite_uri,
 )
 from replidict.storage import high_water_mark, schema
 from replidict.storage.damage import sqlite_code
@@ -170,7 +171,7 @@ def expected_size(file: Path) -> int:
     if mark is None:
         return 0
     if (wal.stat().st_size if wal.exists() else 0) < mark.wal_bytes:
-        uri = f"{file.absolute().as_uri()}?immutable=1"
+        uri = f"{sqlite_uri(file)}?immutable=1"
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
             if _last_index(db) > mark.copied_index:
                 return 0
