@@ -1,10 +1,15 @@
-"""Which voter should take over from the leader. The simulator shows the rest (`tests/simulator/test_handover.py`)."""
+"""When a leader hands over, and to whom. The simulator shows the rest (`tests/simulator/test_handover.py`)."""
 
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.protocol.peer_messages import Fitness
-from replidict.raft.handover import Reason, choose
+from replidict.raft.handover import CHECK_EVERY, Handover, Reason, choose
+from tests.raft.handover_situations import DISK, GIL, LINKS, PRIORITY, REACH, SITUATIONS, TIE_BREAKER, Conditions
 
 MEMBERS = st.lists(
     st.builds(
@@ -40,3 +45,43 @@ def test_a_slow_leader_prefers_the_highest_priority_among_the_fast():
     pairs = {"leader": (1, 0.3), "tie-breaker": (0, 0.0), "slow": (9, 0.3), "fast": (1, 0.001), "better": (2, 0.002)}
     members = {name: Fitness(*pair, True, 4, 0) for name, pair in pairs.items()}
     assert successor(members, "leader") == ("better", Reason.SLOW)
+
+
+def play(situation):
+    """Return at which seconds the leader begins a transfer, to whom, and why."""
+    conditions = Conditions()
+    transfers = {}
+    state = Mock(clock=lambda: now)
+    slow_links = Mock(check=lambda now: set(conditions.better_linked), majority_wait=1.0)
+    handover = Handover(state, Mock(), Mock(), slow_links, 1, lambda: conditions.gil_wait)
+    handover._is_healthy = lambda *arguments: True
+    begin = handover._begin
+
+    def note(address, reason, why, now):
+        reasons = DISK, GIL, TIE_BREAKER, PRIORITY, REACH, LINKS
+        transfers[now] = address, next(each for each in reasons if each in why)
+        begin(address, reason, why, now)
+
+    handover._begin = note
+    for check in range(int(situation.seconds / CHECK_EVERY)):
+        now = check * CHECK_EVERY
+        conditions = replace(conditions, **situation.changes.get(now, {}))
+        if conditions.commits:
+            commit = conditions.commits[check % len(conditions.commits)]
+            state.store = Mock(last_commit_bytes=commit.size, last_commit_entries=commit.entries)
+            handover.note_commit(commit.seconds)
+        followers = {"a": conditions.a, "b": conditions.b}
+        state.peers = {
+            address: Mock(address=address, fitness=Fitness(each.priority, each.delay, True, each.links, 0))
+            for address, each in followers.items()
+            if each is not None
+        }
+        delay = handover.disk_wait + 3 * conditions.gil_wait
+        handover._consider(Fitness(conditions.priority, delay, True, 2, 0), now)
+    return transfers
+
+
+@pytest.mark.parametrize("situation", SITUATIONS, ids=lambda situation: situation.name)
+def test_the_verdicts(situation):
+    """Each transfer of the table in `handover_situations` comes at its time and for its reason, and no other does."""
+    assert play(situation) == situation.transfers
