@@ -92,7 +92,7 @@ class Replay(StateMachine):
             state, self.term = source.load(base, share_of(progress, 0, loaded))
         except StorageError as error:
             raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
-        self.load(state)
+        self.restore(state)
         self._digest = NoDigest()
         self.stamp: Stamp | None = None
         """The stamp that belongs to the entry that was applied last, if it is known."""

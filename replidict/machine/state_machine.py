@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -29,7 +29,7 @@ from replidict.machine.access.tokens import TokenRecord
 from replidict.machine.access.work import BATCH_WORK, work_of
 from replidict.machine.clock import LATEST
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
-from replidict.machine.coordination import PIECE, SystemRows
+from replidict.machine.coordination import PIECE, CoordinationState, SystemRows
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import NoDigest, StateDigest
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
@@ -67,9 +67,16 @@ SETTINGS = ("level", term_ids.ROW, "fully_labelled", LIMIT_ROW)
 """The system rows that even a copy without any keys needs."""
 
 
+class ReplacedState(Protocol):
+    """The parts of a running state machine whose memory a `LoadedState` can share."""
+
+    items: dict[Hashable, Item]
+    coordination: CoordinationState
+
+
 class LoadedState:
-    """The state of a snapshot or a node's file, ready for `StateMachine.load`. Building it is the slow part of loading,
-    and any thread can do that."""
+    """The state of a snapshot or a node's file, ready for `StateMachine.restore`. Building it is the slow part of
+    loading, and any thread can do that."""
 
     def __init__(
         self,
@@ -81,7 +88,7 @@ class LoadedState:
         next_position: int,
         system_rows: Iterable[tuple[str, bytes]] = (),
         make_item: MakeItem = Item,
-        replaces: KeyMap | None = None,
+        replaces: ReplacedState | None = None,
         has_digest: bool = True,
     ) -> None:
         """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
@@ -149,7 +156,7 @@ class StateMachine(KeyMap):
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
-    def load(self, state: LoadedState) -> None:
+    def restore(self, state: LoadedState) -> None:
         """Replace the whole state. The state machine takes ownership of `state`, and does not copy it."""
         self._show_hidden()
         self._load_keys(state.items, state.revision, state.next_position)

@@ -34,7 +34,7 @@ from replidict.errors import (
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Latch, clock, in_node_thread
 from replidict.security import Security, is_loopback, split_address
 from replidict.status import Member, ProgramInfo

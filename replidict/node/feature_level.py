@@ -34,7 +34,7 @@ from math import inf
 from replidict.machine import commands as cmd
 from replidict.options import NO_NETWORK
 from replidict.raft.engine import Engine
-from replidict.raft.state import Peer
+from replidict.raft.peer import Peer
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.last_run import LastRun
 from replidict.transport.process_connections import CONNECT_LEVEL

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from replidict.node.founder_check import FounderCheck
 from replidict.raft.engine import Engine
-from replidict.raft.state import Peer
+from replidict.raft.peer import Peer
 
 MISREADS_WAITING_FOR = frozenset({"0.5.0", "0.6.0", "0.7.0"})
 """These releases take any `Status.waiting_for` to mean that the node is not a member yet."""

@@ -35,11 +35,11 @@ from replidict.node.missing_leader import MISREADS_WAITING_FOR, has_lost_directo
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol.peer_messages import Archived
-from replidict.raft.autopilot import NodeIdAt
+from replidict.raft.discovery.autopilot import NodeIdAt
+from replidict.raft.discovery.founding import Newcomer
+from replidict.raft.discovery.votes import Place
 from replidict.raft.engine import Engine, MakeTransport
-from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
-from replidict.raft.votes import Place
 from replidict.repair.leader import RepairCoordinator
 from replidict.repair.running import LastRepair, MemberFile
 from replidict.runtime.logging_thread import Logger, LogThrottle
@@ -128,7 +128,7 @@ class RaftNode(DictCopy, EngineListener):
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.wall_clock = arguments.get("wall_clock", self.wall_clock)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
-        self._limit_keeper = LimitKeeper(self.engine, self.feature_level, self.history, self.proposals, memory)
+        self._limit_keeper = LimitKeeper(self.engine, machine, self.feature_level, self.history, self.proposals, memory)
         directory = arguments["snapshot_directory"]
         bytes_per_second = options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)

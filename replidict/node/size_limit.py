@@ -23,6 +23,7 @@ from replidict.copy.watch_history import History
 from replidict.machine import commands as cmd
 from replidict.machine.size.limit import SizeLimit
 from replidict.machine.size.total import size_of
+from replidict.machine.state_machine import StateMachine
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.memory_guard import SMALL_HISTORY, SMALL_LOG, MemoryGuard
 from replidict.options import NO_NETWORK, MiB, Options
@@ -77,10 +78,17 @@ class LimitKeeper:
     """Puts the members' limits into the log, and warns when the dict gets full. For the node's thread."""
 
     def __init__(
-        self, engine: Engine, level: FeatureLevel, history: History, proposals: Proposals, memory: int | None
+        self,
+        engine: Engine,
+        machine: StateMachine,
+        level: FeatureLevel,
+        history: History,
+        proposals: Proposals,
+        memory: int | None,
     ) -> None:
         """`memory` is how many bytes this process may use, if that is known."""
         self._engine = engine
+        self._machine = machine
         self._level = level
         self._history = history
         self._memory = memory
@@ -97,7 +105,7 @@ class LimitKeeper:
     def is_outdated(self) -> bool:
         """Whether the state could have this node's limit, but has another one."""
         state = self._engine.state
-        machine = self._engine.machine
+        machine = self._machine
         logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)
         return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
 
@@ -106,10 +114,10 @@ class LimitKeeper:
         engine = self._engine
         if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
-        size = size_of(engine.machine)
-        refusals = engine.machine.refused_as_full
+        size = size_of(self._machine)
+        refusals = self._machine.refused_as_full
         self.fit_memory(size)
-        if (limit := engine.machine.size_limit) is None:
+        if (limit := self._machine.size_limit) is None:
             return
         if refusals > self._refusals and engine.state.is_leader:
             engine.state.warn("a full dict", f"a write was refused with DictFull: {self._describe(size, limit)}")
@@ -153,7 +161,7 @@ class LimitKeeper:
         state = self._engine.state
         term, known = self._proposed
         if term != state.term:
-            known = {} if engine.machine.size_limit is None else engine.machine.size_limit.members
+            known = {} if self._machine.size_limit is None else self._machine.size_limit.members
         said = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
         said[state.address] = state.options.max_dict_bytes or 0
         limits = {name: limit for name in sorted(state.members.all) if (limit := said.get(name, known.get(name)))}

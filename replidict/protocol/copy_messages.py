@@ -354,7 +354,7 @@ class AttachRefused(_AttachMessage, frozen=True, tag=2):
 
 
 class StateHeader(_AttachMessage, frozen=True, tag=3):
-    """The state at `index`, except for its rows: they follow in `Rows` messages (see `StateMachine.load`)."""
+    """The state at `index`, except for its rows: they follow in `Rows` messages (see `StateMachine.restore`)."""
 
     index: int
     revision: int

@@ -1,4 +1,4 @@
-"""What nodes with `discover=` tell each other before they are members (see `raft.founding`).
+"""What nodes with `discover=` tell each other before they are members (see `raft.discovery.founding`).
 
 Fields are only added at the end, with a default.
 """

@@ -21,7 +21,8 @@ Rules:
 from __future__ import annotations
 
 from replidict.protocol.peer_messages import Acknowledged, LinksAre
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 
 logger = Logger(__name__)
@@ -85,7 +86,7 @@ class Addresses:
         state = self._state
         if state.is_leader:
             for peer in state.peers.values():
-                peer.stored = max(peer.stored, min(peer.match_index, state.commit_index))
+                peer.stored = max(peer.stored, min(peer.progress.match_index, state.commit_index))
         elif (leader := state.leading_peer) is not None:
             leader.stored = state.commit_index  # a leader has synced an entry before any answer to it arrives
 

@@ -21,7 +21,8 @@ from math import inf
 
 from replidict.protocol.peer_messages import DigestAt
 from replidict.raft.divergence import stop_diverged
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 
 INTERVAL = 1.0
 """How long the leader waits between comparisons, in seconds. If a follower does not answer, the leader asks again at
@@ -101,7 +102,7 @@ class DigestComparison:
             for peer in state.peers.values():
                 # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later
                 # entries, it can't compute the digest at this index any more.
-                peer.sent_at = -inf
+                peer.progress.sent_at = -inf
             self._record(mine.index, state.address, mine.digest)
         if self.differing:
             self.differing &= state.peers.keys()

@@ -12,7 +12,8 @@ from typing import NoReturn
 
 from replidict.errors import StorageError
 from replidict.machine import term_ids
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import LoadedState
+from replidict.raft.fsm import FSM
 from replidict.raft.state import RaftState
 from replidict.storage.directory import leave_note
 
@@ -43,7 +44,7 @@ def check_conflict(state: RaftState, index: int) -> None:
         )
 
 
-def check_snapshot(state: RaftState, machine: StateMachine, snapshot: LoadedState) -> None:
+def check_snapshot(state: RaftState, machine: FSM, snapshot: LoadedState) -> None:
     """Stop the node if a later snapshot doesn't continue the log that this node has applied. That can't be told if the
     snapshot is more than `term_ids.KEPT` terms ahead."""
     if _is_of_another_founding(machine, snapshot):
@@ -54,7 +55,7 @@ def check_snapshot(state: RaftState, machine: StateMachine, snapshot: LoadedStat
         stop_diverged(state, f"the leader's snapshot lacks entry {index} of the log, which is committed here")
 
 
-def _is_of_another_founding(machine: StateMachine, snapshot: LoadedState) -> bool:
+def _is_of_another_founding(machine: FSM, snapshot: LoadedState) -> bool:
     """Whether the snapshot is certainly from another cluster. The term ids can't tell, because a cluster's first term
     has none."""
     origin = machine.system_rows.encoded.get("identity")

@@ -27,7 +27,8 @@ from typing import NoReturn
 from replidict.protocol.peer_messages import Link, MembersReply, MembersRequest, Process
 from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, TransportInterface
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 from replidict.storage.directory import refused_copy
 
 REFUSED_MAX = 4

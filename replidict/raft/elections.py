@@ -11,7 +11,8 @@ from replidict.machine import commands as cmd
 from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import AppendReply, ConfirmLeader, RequestVote, TimeoutNow, VoteReply
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
-from replidict.raft.state import LEADER, Peer, RaftState, Role
+from replidict.raft.peer import Peer
+from replidict.raft.state import LEADER, RaftState, Role
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.pauses import blame_pause
 from replidict.storage.directory import supersede

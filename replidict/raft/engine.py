@@ -27,25 +27,28 @@ from typing import Any
 from pysyncobj.node import Node
 
 from replidict.errors import StorageError, removed
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import LoadedState
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
 from replidict.raft.addresses import Addresses
-from replidict.raft.autopilot import Autopilot, NodeIdAt
+from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.discovery.autopilot import Autopilot, NodeIdAt
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, KeepAlive, LeaderDeath, Superseded
 from replidict.raft.failure_tolerance import FailureTolerance
+from replidict.raft.fsm import FSM
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
 from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
+from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Forwarding, Replication
 from replidict.raft.slow_links import SlowLinks
-from replidict.raft.state import LEADER, Configurations, MemberSet, Peer, RaftState, Role
+from replidict.raft.state import LEADER, RaftState, Role
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import Background
 from replidict.storage import schema
@@ -72,7 +75,7 @@ class Engine:
         *,
         listener: EngineListener,
         store: Store,
-        machine: StateMachine,
+        machine: FSM,
         transport: MakeTransport,
         options: Options,
         clock: Callable[[], float],
@@ -282,7 +285,7 @@ class Engine:
         """Load the state from a snapshot that was just installed (figure 13, rule 8)."""
         state = self.state
         store = self.store
-        self.machine.load(loaded)
+        self.machine.restore(loaded)
         index = store.applied.index
         state.last_applied = index
         state.commit_index = max(state.commit_index, index)
@@ -314,11 +317,16 @@ class Engine:
             message.success
             and message.term == state.term
             and message.digest is None
-            and not (peer.probing or peer.snapshot_sending or self.read_index.new or self.read_index.unconfirmed)
+            and not (
+                peer.progress.probing
+                or peer.progress.snapshot_sending
+                or self.read_index.new
+                or self.read_index.unconfirmed
+            )
             and self.transfer.target is None
             and not state.configurations.current.promotable
         ):  # the message only acknowledges entries, so at most a short step is needed
-            news = message.match_index > state.commit_index or peer.next_index <= state.log.last_index
+            news = message.match_index > state.commit_index or peer.progress.next_index <= state.log.last_index
             self.needs_replication = self.needs_replication or news or message.attentive
         else:
             self.needs_full_step = True

@@ -15,7 +15,8 @@ from collections.abc import Collection, Mapping
 from math import inf
 
 from replidict.raft.links import Links
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 
 
 class FailureTolerance:
@@ -71,8 +72,12 @@ class FailureTolerance:
     def _is_healthy(self, peer: Peer) -> bool:
         """Rule 2. A peer that has just connected is `probing` until it has answered."""
         state = self._state
-        answers = peer.connected and not peer.probing and state.clock() - peer.heard_at < state.options.election_timeout
-        return answers and peer.match_index >= self._required and not (peer.disk_full or peer.closing)
+        answers = (
+            peer.connected
+            and not peer.progress.probing
+            and state.clock() - peer.heard_at < state.options.election_timeout
+        )
+        return answers and peer.progress.match_index >= self._required and not (peer.disk_full or peer.closing)
 
 
 def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:

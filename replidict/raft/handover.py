@@ -34,9 +34,10 @@ import msgspec
 
 from replidict.protocol.peer_messages import Fitness
 from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.peer import Peer
 from replidict.raft.reconfiguration import LeadershipTransfer
 from replidict.raft.slow_links import SlowLinks
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 
 logger = Logger(__name__)
@@ -311,7 +312,7 @@ class Handover:
             and peer.address in state.members.voters
             and peer.connected
             and peer.heard_at > now - state.options.election_timeout
-            and peer.match_index >= self._committed
+            and peer.progress.match_index >= self._committed
             and not peer.disk_full
             and not (own.priority and self._slow_links.is_late(peer))
             and peer.address not in self._digest_comparison.differing

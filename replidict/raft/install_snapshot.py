@@ -31,12 +31,14 @@ from typing import BinaryIO
 
 from replidict.errors import StorageError
 from replidict.machine.outcomes import Item
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.divergence import check_snapshot
 from replidict.raft.elections import Elections
+from replidict.raft.fsm import FSM
 from replidict.raft.outbox import Outbox
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sqlite_uri
 from replidict.runtime.progress import no_progress
@@ -80,7 +82,7 @@ class InstallSnapshot:
         state: RaftState,
         outbox: Outbox,
         elections: Elections,
-        machine: StateMachine,
+        machine: FSM,
         restart: Callable[[LoadedState], None],
         background: Background,
     ) -> None:
@@ -115,9 +117,9 @@ class InstallSnapshot:
         if current is None or current.index < self._state.log.start.index:
             self._make()
             return
-        peer.snapshot_sending = _name(current)
-        peer.snapshot_offset = 0
-        peer.snapshot_acked = 0
+        peer.progress.snapshot_sending = _name(current)
+        peer.progress.snapshot_offset = 0
+        peer.progress.snapshot_acked = 0
         self._send_pieces(peer)
 
     def _make(self) -> None:
@@ -180,10 +182,10 @@ class InstallSnapshot:
         state = self._state
         self._drop_current()
         for peer in state.peers.values():
-            peer.snapshot_sending = None
+            peer.progress.snapshot_sending = None
         self._retry_at = state.clock() + RETRY_PAUSE
         start = state.log.start.index
-        needed = ", ".join(sorted(peer.address for peer in state.peers.values() if peer.next_index <= start))
+        needed = ", ".join(sorted(peer.address for peer in state.peers.values() if peer.progress.next_index <= start))
         state.warn(
             "snapshots",
             f"{needed or 'a follower'} needs a snapshot, which could not be made or read: {error}. This node goes on, "
@@ -197,7 +199,7 @@ class InstallSnapshot:
         now = state.clock()
         least = GIVE_UP_AFTER * state.options.election_timeout
         return state.is_leader and any(
-            (peer.snapshot_sending is not None or peer.next_index <= state.commit_index)
+            (peer.progress.snapshot_sending is not None or peer.progress.next_index <= state.commit_index)
             and (peer.connected or now - peer.heard_at <= max(least, peer.heard_at - self._began))
             for peer in state.peers.values()
         )
@@ -213,29 +215,29 @@ class InstallSnapshot:
 
     def reconnected(self, peer: Peer) -> None:
         """Send unacknowledged pieces again: they may have been lost with the connection."""
-        if peer.snapshot_sending is not None:
-            peer.snapshot_offset = peer.snapshot_acked
+        if peer.progress.snapshot_sending is not None:
+            peer.progress.snapshot_offset = peer.progress.snapshot_acked
             self._send_pieces(peer)
 
     def on_append_reply(self, peer: Peer) -> None:
         """Called when the peer has acknowledged an `AppendEntries`. If no pieces are in flight, send the next ones:
         sending may have stopped because the peer's send queue was full."""
-        if peer.snapshot_offset == peer.snapshot_acked:
+        if peer.progress.snapshot_offset == peer.progress.snapshot_acked:
             self._send_pieces(peer)
 
     def _send_pieces(self, peer: Peer) -> None:
         current = self._current
         file = self._file
         state = self._state
-        if current is None or file is None or peer.snapshot_sending != _name(current):
-            peer.snapshot_sending = None
+        if current is None or file is None or peer.progress.snapshot_sending != _name(current):
+            peer.progress.snapshot_sending = None
             return
         while (
-            peer.snapshot_offset < current.size
-            and peer.snapshot_offset - peer.snapshot_acked < WINDOW_PIECES * PIECE_BYTES
+            peer.progress.snapshot_offset < current.size
+            and peer.progress.snapshot_offset - peer.progress.snapshot_acked < WINDOW_PIECES * PIECE_BYTES
         ):
             try:
-                file.seek(peer.snapshot_offset)
+                file.seek(peer.progress.snapshot_offset)
                 data = file.read(PIECE_BYTES)
                 if not data:
                     raise OSError("it has become shorter")
@@ -244,11 +246,11 @@ class InstallSnapshot:
                 return
             piece = SnapshotPiece(
                 state.term, current.index, current.term, _name(current), current.size, current.sha256,
-                peer.snapshot_offset, data,
+                peer.progress.snapshot_offset, data,
             )  # fmt: skip
             if not self._outbox.send(peer, piece):
                 break
-            peer.snapshot_offset += len(data)
+            peer.progress.snapshot_offset += len(data)
 
     def on_snapshot_reply(self, peer: Peer, message: SnapshotReply) -> None:
         """Leader: handle a reply saying that the follower has stored a piece, is missing an earlier one, or has
@@ -258,36 +260,40 @@ class InstallSnapshot:
         if not state.is_leader or message.term != state.term:
             return
         peer.heard_at = state.clock()
-        if message.snapshot_id != peer.snapshot_sending:
+        if message.snapshot_id != peer.progress.snapshot_sending:
             return
         if message.installed:
             if message.last_index > state.log.last_index:
                 return  # this leader can't have sent that snapshot
-            peer.snapshot_sending = None
-            peer.acknowledged(message.last_index)
-            peer.probe(peer.match_index + 1)
+            peer.progress.snapshot_sending = None
+            peer.progress.acknowledged(message.last_index)
+            peer.progress.probe(peer.progress.match_index + 1)
             return
         if not message.offset and self._replace_discarded(peer):
             return
-        if message.offset < peer.snapshot_acked or not message.offset:
+        if message.offset < peer.progress.snapshot_acked or not message.offset:
             # continue at the offset that the follower asks for
-            peer.snapshot_offset = message.offset
-        peer.snapshot_acked = message.offset
+            peer.progress.snapshot_offset = message.offset
+        peer.progress.snapshot_acked = message.offset
         self._send_pieces(peer)
 
     def _replace_discarded(self, peer: Peer) -> bool:
         """Called when a peer asks for the snapshot from its beginning. If the peer has discarded the whole file, drop
         the snapshot, so that the next one is checked (rule 6). Returns whether it was dropped."""
         current = self._current
-        if current is None or peer.snapshot_sending != _name(current) or peer.snapshot_offset < current.size:
+        if (
+            current is None
+            or peer.progress.snapshot_sending != _name(current)
+            or peer.progress.snapshot_offset < current.size
+        ):
             return False
-        receivers = [each for each in self._state.peers.values() if each.snapshot_sending is not None]
+        receivers = [each for each in self._state.peers.values() if each.progress.snapshot_sending is not None]
         if self._checked and len(receivers) > 1:
             return False  # one follower with a bad disk must not make the others start over again and again
         self._suspect = True
         self._drop_current()
         for each in receivers:
-            each.snapshot_sending = None
+            each.progress.snapshot_sending = None
         return True
 
     # -- follower ---------------------------------------------------------------------------------------------------

@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from replidict.protocol.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
-from replidict.raft.state import Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
 
 
 class Links:

@@ -11,7 +11,8 @@ from pysyncobj.node import Node
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, LinksTried, Message, SnapshotReply
 from replidict.raft.divergence import check_conflict
-from replidict.raft.state import LEADER, Peer, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import LEADER, RaftState
 
 # -- outbox -----------------------------------------------------------------------------------------------------------
 #

@@ -35,8 +35,9 @@ from replidict.protocol.peer_messages import (
 )
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
+from replidict.raft.peer import Peer
 from replidict.raft.replication import Replication
-from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
+from replidict.raft.state import LEADER, QuorumRounds, RaftState
 
 ASK_ALL_AFTER = 0.002
 """How long the leader waits for the first subset of members before it asks all of them (rule 2), in seconds."""
@@ -178,7 +179,7 @@ class ReadIndex:
         def reply(index: int | None) -> None:
             self._outbox.answer(peer, connection, ReadIndexReply(term, message.request_id, index))
             if index is not None:
-                peer.wants_commit = max(peer.wants_commit, index)
+                peer.progress.wants_commit = max(peer.progress.wants_commit, index)
 
         if not state.is_leader:
             reply(None)

@@ -23,12 +23,14 @@ from replidict.protocol.peer_messages import (
     TransferTo,
     Verdict,
 )
+from replidict.raft.configurations import MemberSet
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, ReplicatedLog
+from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.replication import Replication
-from replidict.raft.state import MemberSet, Peer, RaftState
+from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 from replidict.security import is_same, split_address
 
@@ -81,10 +83,10 @@ class LeadershipTransfer:
 
     def _rank(self, peer: Peer) -> tuple[bool, bool, int, int, str]:
         state = self._state
-        has_answered = peer.match_index > 0 and peer.heard_at > state.clock() - 2 * state.options.heartbeat
+        has_answered = peer.progress.match_index > 0 and peer.heard_at > state.clock() - 2 * state.options.heartbeat
         priority = 1 if peer.fitness is None else peer.fitness.priority
-        is_up_to_date = has_answered and peer.match_index >= state.commit_index
-        return not peer.closing, is_up_to_date, priority, peer.match_index, peer.address
+        is_up_to_date = has_answered and peer.progress.match_index >= state.commit_index
+        return not peer.closing, is_up_to_date, priority, peer.progress.match_index, peer.address
 
     def hold(self, command: bytes) -> None:
         """Keep a command until the transfer has ended (rule 1)."""
@@ -104,7 +106,7 @@ class LeadershipTransfer:
             if state.is_leader:
                 for command in held:
                     self._log.append(command)
-        elif peer.match_index == state.log.last_index:
+        elif peer.progress.match_index == state.log.last_index:
             self._read_index.end_lease()  # must be done before the target can start its election
             self._outbox.send(peer, TimeoutNow(state.term))  # the target ignores repeats once its election begins
 
@@ -127,7 +129,7 @@ class LeadershipTransfer:
 # 5. The answer to a request is `done` (committed), `later` (definitely not done; retry), `lost` (may have been done),
 #    `absent` (the member to remove does not exist) or `never` (impossible). After `lost` it is safe to retry: if the
 #    change was made, the answer is `done`, or `absent` for a removal.
-# 6. In a cluster that uses `discover`, `raft.autopilot` decides which learners become voters. While it is about to
+# 6. In a cluster that uses `discover`, `Autopilot` decides which learners become voters. While it is about to
 #    fill a vacancy, no further voter is removed, unless the removal is forced.
 
 
@@ -213,7 +215,7 @@ class Reconfiguration:
             return MembersReply(state.term, request_id, None)
         peers = state.peers.values()
         # A peer may have been silent since before this node became the leader.
-        progress = {peer.address: (peer.match_index, max(peer.silence, now - peer.heard_at)) for peer in peers}
+        progress = {peer.address: (peer.progress.match_index, max(peer.silence, now - peer.heard_at)) for peer in peers}
         digests = {peer.address: peer.digest for peer in peers if peer.digest is not None}
         progress[state.address] = (state.log.durable_index, 0.0)
         if digest is not None:
@@ -415,11 +417,14 @@ class Reconfiguration:
         """Whether a learner has finished a round quickly enough (rule 2). If it was too slow, the next round begins."""
         state = self._state
         now = state.clock()
-        index, began = peer.catching_up
-        if peer.match_index >= index and now - began >= state.options.election_timeout:
-            peer.catching_up = state.commit_index, now
-            index, began = peer.catching_up
-        return peer.match_index >= max(index, 1) and peer.snapshot_sending is None
+        progress = peer.progress
+        has_finished = progress.match_index >= progress.catch_up_index
+        if has_finished and now - progress.catch_up_began >= state.options.election_timeout:
+            progress.catch_up_index = state.commit_index
+            progress.catch_up_began = now
+        if progress.match_index == 0 or progress.snapshot_sending is not None:
+            return False
+        return progress.match_index >= progress.catch_up_index
 
     def settle(self) -> None:
         """Answer the requests whose outcome is now known."""

@@ -13,7 +13,8 @@ from replidict.raft.divergence import check_conflict
 from replidict.raft.elections import Elections
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.outbox import Outbox, ReplicatedLog
-from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import LEADER, QuorumRounds, RaftState
 from replidict.runtime.logging_thread import Logger
 
 # -- replication ------------------------------------------------------------------------------------------------------
@@ -88,7 +89,7 @@ class Replication:
         state = self._state
         if not state.is_leader or not state.peers:
             return inf
-        return min([peer.sent_at for peer in state.peers.values()]) + state.options.heartbeat
+        return min([peer.progress.sent_at for peer in state.peers.values()]) + state.options.heartbeat
 
     def send(self) -> None:
         """Leader: send each follower the entries that it lacks, or a heartbeat."""
@@ -97,9 +98,9 @@ class Replication:
         last_index = state.log.last_index
         due = now - state.options.heartbeat
         for peer in state.peers.values():
-            if peer.next_index <= last_index and peer.connected and self._send_entries(peer, now):
+            if peer.progress.next_index <= last_index and peer.connected and self._send_entries(peer, now):
                 continue
-            if peer.sent_at <= due:
+            if peer.progress.sent_at <= due:
                 self._send_heartbeat(peer, now)
         self._read.clear()
 
@@ -116,29 +117,29 @@ class Replication:
         now = state.clock()
         committed = state.commit_index
         for peer in state.peers.values():
-            index = committed if committed < peer.next_index else peer.next_index - 1
-            if index <= peer.commit_sent or not peer.connected or peer.probing:
-                peer.commit_due = inf
+            index = committed if committed < peer.progress.next_index else peer.progress.next_index - 1
+            if index <= peer.progress.commit_sent or not peer.connected or peer.progress.probing:
+                peer.progress.commit_due = inf
                 continue
-            if not now - 2 * COMMIT_DELAY < peer.commit_due < now + COMMIT_DELAY:
+            if not now - 2 * COMMIT_DELAY < peer.progress.commit_due < now + COMMIT_DELAY:
                 # If this is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
                 # first, or they would wait again while the followers apply that entry.
-                peer.commit_due = now + COMMIT_DELAY
-            if peer.wants_commit > peer.commit_sent or now >= peer.commit_due:
-                peer.commit_due = now + COMMIT_DELAY
+                peer.progress.commit_due = now + COMMIT_DELAY
+            if peer.progress.wants_commit > peer.progress.commit_sent or now >= peer.progress.commit_due:
+                peer.progress.commit_due = now + COMMIT_DELAY
                 if self._outbox.send(peer, CommitTo(state.term, index)):
-                    peer.commit_sent = index
+                    peer.progress.commit_sent = index
                     continue
-            self.commit_due = min(self.commit_due, peer.commit_due)
+            self.commit_due = min(self.commit_due, peer.progress.commit_due)
 
     def _send_entries(self, peer: Peer, now: float) -> bool:
         state = self._state
         log = state.log
-        before = peer.next_index
-        while peer.next_index <= log.last_index and peer.in_flight_bytes < WINDOW_BYTES:
-            if peer.snapshot_sending is not None or (peer.probing and peer.in_flight):
+        before = peer.progress.next_index
+        while peer.progress.next_index <= log.last_index and peer.progress.in_flight_bytes < WINDOW_BYTES:
+            if peer.progress.snapshot_sending is not None or (peer.progress.probing and peer.progress.in_flight):
                 break
-            first = peer.next_index
+            first = peer.progress.next_index
             if first not in self._read:  # read them only once, because most followers need the same entries
                 prev_term = log.term_at(first - 1)
                 if prev_term is None:
@@ -153,23 +154,25 @@ class Replication:
             if not self._send(peer, first - 1, prev_term, entries, now):
                 break
             last = first + len(entries) - 1
-            peer.in_flight.append((last, size))
-            peer.in_flight_bytes += size
-            if first <= peer.highest_sent:
-                self.entries_resent += min(peer.highest_sent, last) - first + 1
-            peer.highest_sent = max(peer.highest_sent, last)
-            peer.next_index = last + 1
-        return peer.next_index != before
+            peer.progress.in_flight.append((last, size))
+            peer.progress.in_flight_bytes += size
+            if first <= peer.progress.highest_sent:
+                self.entries_resent += min(peer.progress.highest_sent, last) - first + 1
+            peer.progress.highest_sent = max(peer.progress.highest_sent, last)
+            peer.progress.next_index = last + 1
+        return peer.progress.next_index != before
 
     def _send_heartbeat(self, peer: Peer, now: float) -> None:
         state = self._state
-        prev_index = peer.next_index - 1
+        prev_index = peer.progress.next_index - 1
         prev_term = state.log.term_at(prev_index)
-        if prev_term is None or peer.snapshot_sending is not None:
+        if prev_term is None or peer.progress.snapshot_sending is not None:
             prev_index = 0  # skip the log consistency check
             prev_term = 0
         self._send(peer, prev_index, prev_term, [], now)
-        peer.sent_at = now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
+        peer.progress.sent_at = (
+            now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
+        )
 
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
         state = self._state
@@ -201,10 +204,10 @@ class Replication:
         )
         if not self._outbox.send(peer, message):
             return False
-        if peer.round_trip.is_wanted and peer.sent_at < rounds.began_at:
+        if peer.round_trip.is_wanted and peer.progress.sent_at < rounds.began_at:
             peer.round_trip.start(rounds.number, now)
-        peer.sent_at = now
-        peer.commit_sent = min(state.commit_index, prev_index + len(entries))
+        peer.progress.sent_at = now
+        peer.progress.commit_sent = min(state.commit_index, prev_index + len(entries))
         return True
 
     def on_append_reply(self, peer: Peer, message: AppendReply) -> None:
@@ -231,22 +234,24 @@ class Replication:
                     f"but this leader's log ends at {state.log.last_index}: one of the two has lost data; this node "
                     "stops"
                 )
-            peer.acknowledged(message.match_index)
-            peer.probing = False
+            peer.progress.acknowledged(message.match_index)
+            peer.progress.probing = False
             if message.attentive:
-                peer.wants_commit = max(peer.wants_commit, message.match_index)
-            if peer.snapshot_sending is not None:
+                peer.progress.wants_commit = max(peer.progress.wants_commit, message.match_index)
+            if peer.progress.snapshot_sending is not None:
                 self._snapshots.on_append_reply(peer)
         else:
-            if message.match_index < peer.match_index:
+            if message.match_index < peer.progress.match_index:
                 logger.warning(
                     "%s: %s lacks entries that it had acknowledged, up to %d: a power cut took them, or an older copy "
                     "of its directory was put back. It gets them again",
-                    *(state.own_address, state.address_of(peer.address), peer.match_index),
+                    *(state.own_address, state.address_of(peer.address), peer.progress.match_index),
                 )
-                peer.match_index = 0
+                peer.progress.match_index = 0
             # The peer lacks earlier entries: resend from further back.
-            peer.probe(max(peer.match_index + 1, min(peer.next_index, message.match_index + 1)))
+            peer.progress.probe(
+                max(peer.progress.match_index + 1, min(peer.progress.next_index, message.match_index + 1))
+            )
 
     def advance_commit_index(self) -> None:
         """Leader: commit the entries that a majority has on disk (figure 2, leaders, last rule)."""
@@ -257,7 +262,7 @@ class Replication:
         index = log.durable_index
         if peers := state.peers:
             voters = state.configurations.current.voters
-            stored = [index if address == state.address else peers[address].match_index for address in voters]
+            stored = [index if address == state.address else peers[address].progress.match_index for address in voters]
             stored.sort(reverse=True)
             index = stored[len(stored) // 2]
         if index > state.commit_index and log.term_at(index) == state.term:
@@ -492,7 +497,7 @@ class Forwarding:
         elif state.is_leader:
             fits = len(message.command) <= self._max_bytes
             self._propose(message.command if fits else self._without_operations(message.command))
-            peer.wants_commit = max(peer.wants_commit, state.log.last_index)
+            peer.progress.wants_commit = max(peer.progress.wants_commit, state.log.last_index)
         else:
             self._outbox.send(peer, ProposeRefused(state.term, state.leader))
 

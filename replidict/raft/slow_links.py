@@ -27,7 +27,8 @@ from math import inf
 
 from replidict.protocol.peer_messages import TRIAL_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
 from replidict.raft.outbox import Outbox
-from replidict.raft.state import Peer, QuorumRounds, RaftState
+from replidict.raft.peer import Peer
+from replidict.raft.state import QuorumRounds, RaftState
 
 LATE_HEARTBEATS = 2
 CALM = 1.5  # seconds
@@ -93,7 +94,9 @@ class SlowLinks:
             self._slowdown = slowdown
         slowdown.late_at = now
         for address, peer in state.peers.items():
-            slowdown.most_in_flight[address] = max(slowdown.most_in_flight.get(address, 1), peer.in_flight_bytes)
+            slowdown.most_in_flight[address] = max(
+                slowdown.most_in_flight.get(address, 1), peer.progress.in_flight_bytes
+            )
         if now >= slowdown.trial_at:
             slowdown.trial_at = now + slowdown.pause
             slowdown.pause = min(2 * slowdown.pause, LONGEST_PAUSE)

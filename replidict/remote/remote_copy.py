@@ -313,7 +313,7 @@ class RemoteCopy(DictCopy):
             system_rows=state.kept.items(),
             has_digest=False,  # only members compare their digests
         )
-        machine.load(loaded)
+        machine.restore(loaded)
         self.on_snapshot_installed()
         self._report()  # the node keeps all log entries after this state until it gets this report
         self.has_state = True

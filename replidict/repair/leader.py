@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from replidict.errors import ReplidictError
 from replidict.protocol.client_messages import RepairQuestion, RepairVerdict
 from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.raft.autopilot import CALL_VALID, NodeIdAt
+from replidict.raft.discovery.autopilot import CALL_VALID, NodeIdAt
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call

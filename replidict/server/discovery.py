@@ -1,6 +1,6 @@
 """The thread of a node with `discover=`: looks up the addresses, and asks the nodes there.
 
-Until the node is a member, this thread does the networking for `raft.founding`. Afterwards, it looks for other
+Until the node is a member, this thread does the networking for `raft.discovery.founding`. Then it looks for other
 clusters, and for members of its own cluster that the node doesn't know.
 
 A function that is given as `discover` is called up to ten times a second while the node is new, and every five seconds
@@ -29,8 +29,8 @@ from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
 from replidict.protocol.discovery_messages import Founding, NodeReport
+from replidict.raft.discovery.founding import Ask, Join, Newcomer, two_clusters
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
-from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
 from replidict.security import Security

@@ -22,7 +22,7 @@ from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import Series
 from replidict.machine.size.quotas import QUOTA_ROW, accounts_in
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import LoadedState, ReplacedState
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sqlite_uri
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
@@ -195,7 +195,7 @@ def describe(path: Path) -> Snapshot:
 
 
 def load(
-    path: Path, progress: Progress = no_progress, make_item: MakeItem = Item, replaces: StateMachine | None = None
+    path: Path, progress: Progress = no_progress, make_item: MakeItem = Item, replaces: ReplacedState | None = None
 ) -> tuple[Snapshot, LoadedState]:
     """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
     return _read(path, lambda db, applied: load_state(db, applied, progress, make_item, replaces))

@@ -17,7 +17,7 @@ from replidict.errors import EncodingError, counted
 from replidict.machine.codec import encode_large
 from replidict.machine.key_map import MakeItem
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import LoadedState, ReplacedState
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
@@ -409,7 +409,7 @@ def load_state(
     applied: schema.Applied,
     progress: Progress = no_progress,
     make_item: MakeItem = Item,
-    replaces: StateMachine | None = None,
+    replaces: ReplacedState | None = None,
     journal: Overwrites | None = None,
 ) -> LoadedState:
     """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match

@@ -202,7 +202,7 @@ class Store:
         with self.errors("read"):
             state = self._preloaded
             self._preloaded = None
-            machine.load(state or self._read_state())
+            machine.restore(state or self._read_state())
 
     # -- what is to be written --------------------------------------------------------------------------------------
 

@@ -45,7 +45,7 @@ from replidict.machine.outcomes import Item
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.peer_messages import SnapshotPiece
 from replidict.raft.install_snapshot import INCOMING, _Incoming
-from replidict.raft.state import Peer
+from replidict.raft.peer import Peer
 from replidict.runtime import nonblocking
 from replidict.runtime.logging_thread import LogWriter
 from replidict.storage.store import Store

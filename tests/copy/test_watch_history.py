@@ -104,7 +104,7 @@ class World:
         rows = [(n + 1, encode_key(key), encode(value), n + 1) for n, (key, value) in enumerate(items.items())]
         revision = len(self.model.told) - 1
         sessions = self.machine.sessions.items()
-        self.machine.load(LoadedState(rows, sessions, index=index, revision=revision, next_position=100))
+        self.machine.restore(LoadedState(rows, sessions, index=index, revision=revision, next_position=100))
         self.history.reset()
 
     def lost(self, interest: Interest, revision: int) -> bool:

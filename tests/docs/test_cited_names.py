@@ -12,8 +12,9 @@ from tests.support.serving import ROOT
 
 
 def cited(page: str, heading: str) -> list[str]:
-    """Return the code spans in one column of a page's first table."""
-    table = re.search(r"(^\|.*\n)+", (ROOT / "docs" / page).read_text(), re.MULTILINE)[0]
+    """Return the code spans in one column of the first table of a page that has this column."""
+    tables = re.findall(r"(?:^\|.*\n)+", (ROOT / "docs" / page).read_text(), re.MULTILINE)
+    table = next(each for each in tables if f"| {heading} |" in each)
     headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
     spans = [span for row in rows for span in re.findall(r"`(.+?)`", row[headings.index(heading)])]
     assert spans

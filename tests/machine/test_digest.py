@@ -111,5 +111,5 @@ def test_a_state_that_was_not_hashed_has_no_digest() -> None:
     machine = StateMachine(DEFAULT_CODEC)
     rows = [(1, encode_key("k"), b"\x01", 1)]
     for has_digest in False, True:
-        machine.load(LoadedState(rows, (), index=1, revision=1, next_position=2, has_digest=has_digest))
+        machine.restore(LoadedState(rows, (), index=1, revision=1, next_position=2, has_digest=has_digest))
         assert bool(machine.digest()) is has_digest

@@ -219,7 +219,7 @@ def test_a_snapshot_ends_the_index() -> None:
     """Installing a snapshot replaces all keys, so it drops the index."""
     machine = opened()
     machine.key_index = KeyIndex()
-    machine.load(LoadedState([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2))
+    machine.restore(LoadedState([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2))
     assert machine.key_index is None and machine.settled == machine.revision == 5
 
 

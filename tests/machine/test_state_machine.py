@@ -404,7 +404,7 @@ def test_a_key_that_cannot_be_decoded_is_named() -> None:
     machine = opened()
     rows = [(1, encode_key("a"), encode(1), 1), (7, b"\xc7\x00\x7f", encode(1), 2)]
     with pytest.raises(EncodingError, match=r"x7f.*in row 7"):
-        machine.load(LoadedState(rows, [], index=2, revision=2, next_position=8))
+        machine.restore(LoadedState(rows, [], index=2, revision=2, next_position=8))
     assert machine.items == {}
 
 

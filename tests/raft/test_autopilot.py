@@ -9,9 +9,10 @@ import pytest
 from replidict.autopilot_state import AutopilotState, MemberChange
 from replidict.options import Options
 from replidict.protocol import peer_messages
-from replidict.raft.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
-from replidict.raft.state import Health, MemberSet
-from replidict.raft.votes import RECONNECT, Observation, Place
+from replidict.raft.configurations import MemberSet
+from replidict.raft.discovery.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
+from replidict.raft.discovery.votes import RECONNECT, Observation, Place
+from replidict.raft.peer import Health
 from replidict.transport.handshake import FIRST_INPUT_MAX_BYTES
 
 OPTIONS = Options()

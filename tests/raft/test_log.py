@@ -99,7 +99,7 @@ def test_two_leaders_of_a_term_stop_each_other() -> None:
 def bring_into_line(leader: Parts, follower: Parts) -> None:
     """Deliver messages until the follower has the leader's whole log."""
     messages = 0
-    while follower.terms != leader.terms or leader.peer("b").match_index < len(leader.terms):
+    while follower.terms != leader.terms or leader.peer("b").progress.match_index < len(leader.terms):
         messages += 1
         assert messages <= 6, "it takes too many messages"
         leader.network.sent.clear()
@@ -150,7 +150,7 @@ def test_append_reply(reply: AppendReply, counts: int) -> None:
     with a_node("112") as a:
         a.lead()
         a.receive(a.replication.on_append_reply, "b", reply)
-        assert a.peer("b").match_index == counts
+        assert a.peer("b").progress.match_index == counts
 
 
 def test_an_append_reply_of_a_higher_term_deposes() -> None:

@@ -16,7 +16,7 @@ from replidict.protocol.peer_messages import (
     RemoveMember,
     TransferTo,
 )
-from replidict.raft.state import Configurations, MemberSet
+from replidict.raft.configurations import Configurations, MemberSet
 from tests.support.raft_parts import TIMEOUT, Parts, a_leader, a_node, address
 
 

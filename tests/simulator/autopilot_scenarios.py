@@ -10,7 +10,7 @@ from functools import partial
 from replidict.node.admin import RETRY_PAUSE
 from replidict.options import HAND_OVER_WITHIN
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo, Verdict
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Call
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 from replidict.autopilot_state import MemberChange
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import Entry
-from replidict.raft.state import MemberSet
-from replidict.raft.votes import STABLE_MAX
+from replidict.raft.configurations import MemberSet
+from replidict.raft.discovery.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import LONGEST_PAUSE, Machine
 

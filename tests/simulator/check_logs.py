@@ -108,7 +108,7 @@ class LogChecks:
         assert machine.node is not None
         engine = machine.node.engine
         for address in engine.state.members.all - {machine.member}:
-            index = engine.peers[address].match_index
+            index = engine.peers[address].progress.match_index
             if index != matches.get(address, 0):
                 matches[address] = index
                 term = engine.log.term_at(index)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AddMember, Change, Entry, RemoveMember
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import MemberSet
 from replidict.storage.log import CachedLog
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import CheckedDisk, Shadow

@@ -30,8 +30,8 @@ from replidict.copy.proposals import Write
 from replidict.options import Options
 from replidict.protocol.discovery_messages import Founding, NodeReport, Promises
 from replidict.protocol.peer_messages import AddMember
-from replidict.raft.founding import Ask
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import MemberSet
+from replidict.raft.discovery.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

@@ -1,4 +1,4 @@
-"""Simulates `raft.founding`: machines start empty and at once, under faults, and must never found two clusters.
+"""Simulates founding: machines start empty and at once, under faults, and must never found two clusters.
 
 The machines here have no engine, so a seed takes milliseconds and can afford faults that no cluster would survive.
 `discovery` uses the same parts with the real engine.
@@ -27,7 +27,7 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.protocol.discovery_messages import Founding, NodeReport, Promises
-from replidict.raft.founding import Ask, Join, Newcomer, Round
+from replidict.raft.discovery.founding import Ask, Join, Newcomer, Round
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity
 from replidict.testing.simulator.loop import Loop, Trace, Violation

@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 
 from replidict.protocol.peer_messages import AddMember, Change, RemoveMember, Verdict
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import MemberSet
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine

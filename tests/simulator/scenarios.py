@@ -398,8 +398,10 @@ def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
         behind = follower.node.engine
         peer = raft.peers[follower.address]
         connections = behind.peers[first.address].connections
-        if peer.snapshot_sending is None or peer.snapshot_offset:
-            raise Violation("scenario", f"{peer.snapshot_offset} bytes of {peer.snapshot_sending} went out")
+        if peer.progress.snapshot_sending is None or peer.progress.snapshot_offset:
+            raise Violation(
+                "scenario", f"{peer.progress.snapshot_offset} bytes of {peer.progress.snapshot_sending} went out"
+            )
         cluster.network.unblock(way)
         cluster.loop.run_until(cluster.loop.now + 20, lambda: behind.state.last_applied == raft.state.last_applied)
         if behind.peers[first.address].connections != connections:
@@ -453,7 +455,7 @@ def a_leader_counts_what_it_has_stored(cluster: Cluster) -> None:
     raft = first.node.engine
     raft.replicated_log.append(cmd.NO_OP)  # only in memory, as if its disk were slower than a follower's
     index = raft.log.last_index
-    next(iter(raft.peers.values())).match_index = index
+    next(iter(raft.peers.values())).progress.match_index = index
     raft.replication.advance_commit_index()
     if raft.state.commit_index >= index:
         raise Violation("commit", f"{first.address} takes {index} as committed, which only one node has on disk")

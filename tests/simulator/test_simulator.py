@@ -172,5 +172,5 @@ def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
         replaces.wake()
         until(cluster, lambda: disk_of(follower).shadow.holds(index, term + 1), "it is replaced")
         cluster.network.unblock([(follower.address, first.address)])
-        until(cluster, lambda: old.peers[follower.address].match_index == index, "the acknowledgement arrives")
+        until(cluster, lambda: old.peers[follower.address].progress.match_index == index, "the acknowledgement arrives")
         assert old.state.is_leader and old.state.term == term and old.state.commit_index < index

@@ -26,10 +26,11 @@ from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
 from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog
+from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
-from replidict.raft.state import Peer, RaftState, Role
+from replidict.raft.state import RaftState, Role
 from replidict.runtime.threads import Workers
 from replidict.storage import schema
 from replidict.storage.directory import founded_by, write_initial_metadata
@@ -163,7 +164,7 @@ class Parts:
     def acknowledge(self, **match: int) -> None:
         """Have these peers acknowledge the log up to an index."""
         for name, index in match.items():
-            self.peer(name).acknowledged(index)
+            self.peer(name).progress.acknowledged(index)
 
     @property
     def terms(self) -> str:

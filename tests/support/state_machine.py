@@ -74,7 +74,7 @@ def reloaded(machine: StateMachine, order: Random | None = None, replaces: State
         rows, sessions, index=machine.applied_index, revision=machine.revision,
         next_position=machine.next_position, system_rows=system_rows, replaces=replaces,
     )  # fmt: skip
-    again.load(state)
+    again.restore(state)
     return again
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from replidict.protocol.peer_messages import RequestVote
 from replidict.raft.addresses import Addresses
+from replidict.raft.configurations import Configurations
 from replidict.raft.elections import Elections
 from replidict.raft.engine import Engine
 from replidict.raft.replication import Replication
-from replidict.raft.state import Configurations, QuorumRounds
+from replidict.raft.state import QuorumRounds
 from tests.simulator import address_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -52,7 +53,7 @@ def acknowledgements_by_address() -> Replacements:
 
     def advance_commit_index(self):
         state = self._state
-        stored = {name: peer.match_index for name, peer in state.peers.items()} | {
+        stored = {name: peer.progress.match_index for name, peer in state.peers.items()} | {
             state.address: state.log.durable_index
         }
         stored |= {_counted_as(state, name): index for name, index in stored.items()}

@@ -1,4 +1,4 @@
-"""Mutants of a cluster that uses `discover`. The rules are those of `raft.autopilot` and `raft.votes`."""
+"""Mutants of a cluster that uses `discover`. The rules are those of `autopilot` and `votes` in `raft.discovery`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from typing import Any
 import msgspec
 
 from replidict.autopilot_state import AutopilotState
-from replidict.raft import autopilot, reconfiguration, votes
-from replidict.raft.autopilot import Autopilot
-from replidict.raft.state import Health, MemberSet, Peer
-from replidict.raft.votes import Votes
+from replidict.raft import reconfiguration
+from replidict.raft.configurations import MemberSet
+from replidict.raft.discovery import autopilot, votes
+from replidict.raft.discovery.autopilot import Autopilot
+from replidict.raft.discovery.votes import Votes
+from replidict.raft.peer import Health, Peer
 from replidict.storage import schema
 from tests.simulator import autopilot_scenarios as scenarios
 from tests.simulator import vote_scenarios

@@ -6,7 +6,7 @@ from math import inf
 
 from replidict.protocol.peer_messages import DigestAt
 from replidict.raft.digest_comparison import DigestComparison, _Comparison
-from replidict.raft.state import Peer
+from replidict.raft.peer import Peer
 from replidict.storage.scrubber import Scrubber
 from tests.simulator import divergence_scenarios as stories
 from tests.simulator.mutants.mutant import Replacements, mutant

@@ -10,7 +10,7 @@ from replidict.options import CLOCK_DRIFT
 from replidict.protocol.peer_messages import AppendEntries, ConfirmLeader, ReadIndexReply, ReadIndexRequest, VoteReply
 from replidict.raft import elections, outbox, read_index, replication
 from replidict.raft import elections as raft_elections
-from replidict.raft import state as raft_state
+from replidict.raft.peer import Peer
 from replidict.raft.state import Role
 from replidict.storage.log import CachedLog
 from tests.simulator import failover_scenarios, scenarios
@@ -21,7 +21,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 def vote_for_complete_logs_only() -> Replacements:
     """A node that lacks committed entries is elected."""
 
-    def may_vote(self: elections.Elections, candidate: raft_state.Peer, message: Any, asked: int) -> bool:
+    def may_vote(self: elections.Elections, candidate: Peer, message: Any, asked: int) -> bool:
         state = self._state
         return (
             asked > state.term if message.pre else asked == state.term and state.voted_for in (None, candidate.address)
@@ -34,7 +34,7 @@ def vote_for_complete_logs_only() -> Replacements:
 def one_vote_a_term() -> Replacements:
     """A node votes twice in a term, so two leaders are elected."""
 
-    def may_vote(self: elections.Elections, candidate: raft_state.Peer, message: Any, asked: int) -> bool:
+    def may_vote(self: elections.Elections, candidate: Peer, message: Any, asked: int) -> bool:
         state = self._state
         if (message.last_term, message.last_index) < (state.log.last_term, state.log.last_index):
             return False
@@ -47,7 +47,7 @@ def one_vote_a_term() -> Replacements:
 def votes_of_this_election_only() -> Replacements:
     """A vote for another term, or a pre-vote, counts as a vote."""
 
-    def on_vote_reply(self: elections.Elections, sender: raft_state.Peer, message: VoteReply) -> None:
+    def on_vote_reply(self: elections.Elections, sender: Peer, message: VoteReply) -> None:
         self.see_term(message.term)
         if message.granted and self._state.role is not Role.LEADER:
             self._votes.add(sender.address)
@@ -60,7 +60,7 @@ def votes_of_this_election_only() -> Replacements:
 def count_voters() -> Replacements:
     """A vote that arrives twice counts twice."""
 
-    def on_vote_reply(self: elections.Elections, sender: raft_state.Peer, message: VoteReply) -> None:
+    def on_vote_reply(self: elections.Elections, sender: Peer, message: VoteReply) -> None:
         state = self._state
         if message.granted and state.role is Role.CANDIDATE and message.asked == state.term and not message.pre:
             heard = getattr(self, "_heard", 1) + 1
@@ -146,7 +146,7 @@ def a_round_for_each_read() -> Replacements:
 def a_question_is_one_answer() -> Replacements:
     """A deposed leader answers a follower's read without asking a majority, and the follower reads an old value."""
 
-    def on_read_index_request(self: read_index.ReadIndex, peer: raft_state.Peer, message: ReadIndexRequest) -> None:
+    def on_read_index_request(self: read_index.ReadIndex, peer: Peer, message: ReadIndexRequest) -> None:
         index = self._state.commit_index if self._state.is_leader else None
         self._outbox.answer(peer, peer.connections, ReadIndexReply(self._state.term, message.request_id, index))
 
@@ -206,7 +206,7 @@ def no_lease_after_a_transfer() -> Replacements:
 def answers_wait_for_their_queue() -> Replacements:
     """The answer to a follower's read is dropped if the connection's queue is full, so the read waits for ever."""
 
-    def answer(self: outbox.Outbox, receiver: raft_state.Peer, connection: int, message: Any) -> None:
+    def answer(self: outbox.Outbox, receiver: Peer, connection: int, message: Any) -> None:
         if receiver.connections == connection:
             self.send(receiver, message)
 
@@ -217,7 +217,7 @@ def answers_wait_for_their_queue() -> Replacements:
 def fresh_by_own_term_only() -> Replacements:
     """A new leader tells followers that they are up to date before it knows what is committed."""
 
-    def send(self: replication.Replication, receiver: raft_state.Peer, *arguments: Any) -> bool:
+    def send(self: replication.Replication, receiver: Peer, *arguments: Any) -> bool:
         term = self._state.term
 
         def term_at(held: CachedLog, index: int) -> int:
@@ -235,7 +235,7 @@ def forget_the_clock_of_a_last_life() -> Replacements:
     """After a machine has lost power and its clock has restarted, the node trusts timestamps of the old clock, and
     wrongly considers itself up to date."""
 
-    def reconnected(self: raft_state.Peer) -> None:
+    def reconnected(self: Peer) -> None:
         stamp = getattr(self, "stamp", 0.0)
         original(self)
         self.stamp = stamp
@@ -245,8 +245,8 @@ def forget_the_clock_of_a_last_life() -> Replacements:
         if message.echo > 0 and since > self._latest[1]:
             self._latest = (message.commit_index, since)
 
-    original = raft_state.Peer.reconnected
-    yield raft_state.Peer, "reconnected", reconnected
+    original = Peer.reconnected
+    yield Peer, "reconnected", reconnected
     yield read_index.ReadIndex, "on_leader_message", on_leader_message
 
 
@@ -271,7 +271,7 @@ def fresh_when_applied() -> Replacements:
 def evidence_that_the_leader_died() -> Replacements:
     """When the leader is killed, its followers wait for the election timeout."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: raft_state.Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         pass
 
     yield raft_elections.LeaderDeath, "on_closed", on_closed
@@ -281,7 +281,7 @@ def evidence_that_the_leader_died() -> Replacements:
 def a_refusal_beside_the_end_of_a_connection() -> Replacements:
     """A leader is deposed because its connections were closed, although it is alive."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: raft_state.Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         if peer.address == self._state.leader:
             self._elections.leader_died()
 
@@ -292,7 +292,7 @@ def a_refusal_beside_the_end_of_a_connection() -> Replacements:
 def a_voter_believes_its_own_eyes() -> Replacements:
     """A voter that still hears from the leader votes for a candidate that considers the leader dead."""
 
-    def on_request_vote(self: elections.Elections, sender: raft_state.Peer, message: Any) -> None:
+    def on_request_vote(self: elections.Elections, sender: Peer, message: Any) -> None:
         if message.pre:
             self._heard_leader_at = float("-inf")
         original(self, sender, message)
@@ -305,7 +305,7 @@ def a_voter_believes_its_own_eyes() -> Replacements:
 def no_evidence_against_a_lease() -> Replacements:
     """Voters to which a leader seems dead elect a new one while the old one holds a lease."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: raft_state.Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         original(self, peer, False)
 
     original = raft_elections.LeaderDeath.on_closed

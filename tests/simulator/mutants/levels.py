@@ -6,7 +6,7 @@ from typing import Any
 
 from replidict.node import feature_level
 from replidict.protocol.peer_messages import LinksAre
-from replidict.raft.state import Peer
+from replidict.raft.peer import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release
 from tests.simulator import level_scenarios

@@ -16,7 +16,7 @@ from replidict.raft import (
     replication,
 )
 from replidict.raft import replication as raft_replication
-from replidict.raft import state as raft_state
+from replidict.raft.peer import Peer, PeerProgress
 from replidict.raft.state import Role
 from replidict.storage import schema, state_table, store
 from replidict.storage.log import CachedLog
@@ -46,12 +46,12 @@ def delete_only_from_a_conflict() -> Replacements:
 def never_lower_next_index() -> Replacements:
     """The leader sends entries again that are in flight. (In PySyncObj, the follower also deletes them first.)"""
 
-    def acknowledged(self: raft_state.Peer, match_index: int) -> None:
+    def acknowledged(self: PeerProgress, match_index: int) -> None:
         original(self, match_index)
         self.next_index = match_index + 1
 
-    original = raft_state.Peer.acknowledged
-    yield raft_state.Peer, "acknowledged", acknowledged
+    original = PeerProgress.acknowledged
+    yield PeerProgress, "acknowledged", acknowledged
 
 
 @mutant("fig. 2, rule 2", 25)
@@ -92,7 +92,7 @@ def acknowledge_what_was_verified() -> Replacements:
 def terms_on_acknowledgements() -> Replacements:
     """A late acknowledgement from an earlier term counts for a leader that was elected again."""
 
-    def on_append_reply(self: replication.Replication, sender: raft_state.Peer, message: AppendReply) -> None:
+    def on_append_reply(self: replication.Replication, sender: Peer, message: AppendReply) -> None:
         if message.term < self._state.term:
             message = msgspec.structs.replace(message, term=self._state.term)
         original(self, sender, message)
@@ -104,7 +104,7 @@ def terms_on_acknowledgements() -> Replacements:
 def sent_at_once(kind: type[Any]) -> Replacements:
     """Send messages of this kind without waiting for the disk."""
 
-    def hold(self: outbox.Outbox, receiver: raft_state.Peer, message: Any) -> None:
+    def hold(self: outbox.Outbox, receiver: Peer, message: Any) -> None:
         if isinstance(message, kind):
             self.send(receiver, message)
         else:
@@ -228,7 +228,7 @@ def commit_by_counting_own_term_only() -> Replacements:
         state = self._state
         if state.is_leader:
             stored = sorted(
-                state.log.durable_index if address == state.address else state.peers[address].match_index
+                state.log.durable_index if address == state.address else state.peers[address].progress.match_index
                 for address in state.members.voters
             )
             state.commit_index = max(state.commit_index, stored[(len(stored) - 1) // 2])
@@ -251,9 +251,7 @@ def commit_only_what_was_verified() -> Replacements:
 def acknowledge_a_snapshot_when_installed() -> Replacements:
     """A snapshot is acknowledged when it has arrived, even if it can't be installed."""
 
-    def on_snapshot_piece(
-        self: install_snapshot.InstallSnapshot, sender: raft_state.Peer, message: SnapshotPiece
-    ) -> None:
+    def on_snapshot_piece(self: install_snapshot.InstallSnapshot, sender: Peer, message: SnapshotPiece) -> None:
         original(self, sender, message)
         incoming = self._incoming
         if incoming is not None and incoming.checking is not None:

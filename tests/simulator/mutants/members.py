@@ -8,7 +8,7 @@ from typing import Any
 from replidict.protocol.peer_messages import AddMember, RemoveMember, Verdict
 from replidict.raft import engine, reconfiguration, replication, state
 from replidict.raft import state as raft_state
-from replidict.raft.state import MemberSet
+from replidict.raft.configurations import Configurations, MemberSet
 from replidict.storage import schema, store
 from replidict.testing.simulator.network import SimulatedTransport
 from tests.simulator import member_scenarios
@@ -45,20 +45,20 @@ def change_in_a_term_of_ones_own() -> Replacements:
 def in_force_when_appended() -> Replacements:
     """A configuration is used only once it is committed, so nodes count the majorities of different configurations."""
 
-    def note(self: raft_state.Configurations, entries: Any) -> bool:
+    def note(self: Configurations, entries: Any) -> bool:
         found = original_note(self, entries)
         self.current = self._known[0]
         return found
 
-    def applied(self: raft_state.Configurations, index: int) -> MemberSet | None:
+    def applied(self: Configurations, index: int) -> MemberSet | None:
         members = original_applied(self, index)
         self.current = self._known[0]
         return members
 
-    original_note = raft_state.Configurations.note
-    original_applied = raft_state.Configurations.applied
-    yield raft_state.Configurations, "note", note
-    yield raft_state.Configurations, "applied", applied
+    original_note = Configurations.note
+    original_applied = Configurations.applied
+    yield Configurations, "note", note
+    yield Configurations, "applied", applied
 
 
 @mutant("thesis 4.1", scenario=member_scenarios.a_backup_beside_a_change)
@@ -79,21 +79,21 @@ def members_before_the_state() -> Replacements:
 def taken_back_with_its_entry() -> Replacements:
     """A configuration stays in force although its entry was cut off."""
 
-    def cut(self: raft_state.Configurations, index: int) -> bool:
+    def cut(self: Configurations, index: int) -> bool:
         return False
 
-    yield raft_state.Configurations, "cut", cut
+    yield Configurations, "cut", cut
 
 
 @mutant("E8", 50, changing=True)
 def in_force_after_a_restart() -> Replacements:
     """After a restart, a node uses the last committed configuration, not a later one in its log."""
 
-    def init(self: raft_state.Configurations, applied: MemberSet, entries: Any = ()) -> None:
+    def init(self: Configurations, applied: MemberSet, entries: Any = ()) -> None:
         original(self, applied)
 
-    original = raft_state.Configurations.__init__
-    yield raft_state.Configurations, "__init__", init
+    original = Configurations.__init__
+    yield Configurations, "__init__", init
 
 
 @mutant("thesis 4.2.1", 25, changing=True)
@@ -109,7 +109,7 @@ def learners_do_not_count() -> Replacements:
             return
         stored = sorted(
             (
-                known.log.durable_index if address == known.address else known.peers[address].match_index
+                known.log.durable_index if address == known.address else known.peers[address].progress.match_index
                 for address in known.members.all
             ),
             reverse=True,
@@ -156,10 +156,10 @@ def listen_until_it_is_committed() -> Replacements:
     """A node ignores a member that an uncommitted change removes. If that member is elected, it can't undo the change
     there."""
 
-    def addresses(self: raft_state.Configurations) -> frozenset[str]:
+    def addresses(self: Configurations) -> frozenset[str]:
         return self.current.all
 
-    yield raft_state.Configurations, "addresses", property(addresses)
+    yield Configurations, "addresses", property(addresses)
 
 
 @mutant("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)
@@ -207,7 +207,7 @@ def hear_non_members_on_the_members() -> Replacements:
 def never_go_back_to_older_members() -> Replacements:
     """A node adopts a configuration from another member even if it is older than its own."""
 
-    def adopt(self: raft_state.Configurations, committed: MemberSet, commit_index: int) -> bool:
+    def adopt(self: Configurations, committed: MemberSet, commit_index: int) -> bool:
         if committed == self._known[0]:
             return False
         self._known = [committed, *(members for members in self._known if members.index > committed.index)]
@@ -218,7 +218,7 @@ def never_go_back_to_older_members() -> Replacements:
         self._members = members
         self._dirty = True
 
-    yield raft_state.Configurations, "adopt", adopt
+    yield Configurations, "adopt", adopt
 
 
 @mutant("majority", scenario=member_scenarios.a_new_leader_knows_nobody_yet)

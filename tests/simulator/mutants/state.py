@@ -124,14 +124,14 @@ def tags_that_keep_their_meaning() -> Replacements:
         except TypeError:
             return "too few arguments"
 
-    def load(self: StateMachine, *arguments: Any, **options: Any) -> None:
-        original_load(self, *arguments, **options)
+    def restore(self: StateMachine, *arguments: Any, **options: Any) -> None:
+        original_restore(self, *arguments, **options)
         self.__dict__["restarted"] = self.applied_index > 0
 
     original = StateMachine._perform
-    original_load = StateMachine.load
+    original_restore = StateMachine.restore
     yield StateMachine, "_perform", perform
-    yield StateMachine, "load", load
+    yield StateMachine, "restore", restore
 
 
 @mutant("Identical everywhere", 25)
@@ -143,14 +143,14 @@ def nothing_but_the_log_decides() -> Replacements:
             self.next_position = 1
         return original(self, key, encoded, value, keeps)
 
-    def load(self: StateMachine, *arguments: Any, **options: Any) -> None:
-        original_load(self, *arguments, **options)
+    def restore(self: StateMachine, *arguments: Any, **options: Any) -> None:
+        original_restore(self, *arguments, **options)
         self.revision += self.applied_index > 0
 
     original = StateMachine.store
-    original_load = StateMachine.load
+    original_restore = StateMachine.restore
     yield StateMachine, "store", store_item
-    yield StateMachine, "load", load
+    yield StateMachine, "restore", restore
 
 
 @mutant("E10", 25)

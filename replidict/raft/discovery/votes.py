@@ -1,4 +1,4 @@
-"""Decides which members of a cluster that uses `discover` have a vote. Pure functions, which `raft.autopilot` calls.
+"""Decides which members of a cluster that uses `discover` have a vote. Pure functions, which `autopilot` calls.
 
 Rules:
 
@@ -24,7 +24,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from replidict.autopilot_state import Action
-from replidict.raft.state import Health, MemberSet
+from replidict.raft.configurations import MemberSet
+from replidict.raft.peer import Health
 
 STABLE_MAX = 10.0
 """A member's trouble ends when it has been well for this many seconds, or for a quarter of `replace_after` if that is

@@ -9,7 +9,7 @@ Rules:
    while no other member reports a connection to it either.
 2. Every node counts silence and trouble, so that a new leader need not start over. A node that was paused, or cut off
    from the majority, knows nothing about that time, and does start over.
-3. The leader promotes and demotes members as `raft.votes` decides. It hands over before it loses its own vote.
+3. The leader promotes and demotes members as `votes` decides. It hands over before it loses its own vote.
 4. A member without a vote that was started with `discover` is *forgotten* after `forget_after` of silence. The
    configuration keeps its node id, and the leader adds it again when it calls. An operator's removal leaves no such
    record.
@@ -36,14 +36,16 @@ from replidict.autopilot_state import AUTOPILOT_LEVEL, AutopilotState, Forgotten
 from replidict.errors import ReplidictError
 from replidict.options import Options
 from replidict.protocol.member_names import MOVING_LEVEL
+from replidict.raft.configurations import MemberSet
+from replidict.raft.discovery.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
 from replidict.raft.handover import RETRY_AFTER
+from replidict.raft.peer import Health, Peer
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
-from replidict.raft.state import Health, MemberSet, Peer, RaftState
-from replidict.raft.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
+from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call
 
-logger = Logger(__name__)
+logger = Logger("replidict.raft.autopilot")  # programs may have configured this name
 
 FORGOTTEN_MAX = 256
 """How many forgotten members may come back. With more, the configuration might not fit into the message that a
@@ -282,7 +284,7 @@ class Autopilot:
         replace_after = max(state.options.replace_after, RECONNECT)
         for peer in state.peers.values():
             is_alive = self._is_alive(peer)
-            is_well = is_alive and peer.match_index >= self._due
+            is_well = is_alive and peer.progress.match_index >= self._due
             if is_gap(elapsed, state.options):
                 peer.silence = 0.0
                 peer.health = Health(is_well)

@@ -18,7 +18,7 @@ Rules:
    elect a leader.
 6. A node records that it is joining before it asks to join. From then on, no founding that includes it can succeed.
 7. A node that finds two clusters joins neither.
-8. The founders are placed like any voters (see `raft.votes`), but the proposer must be one of them. So a node that
+8. The founders are placed like any voters (see `votes`), but the proposer must be one of them. So a node that
    would make the placement worse waits for some rounds before it proposes. It can't wait for ever, because the better
    nodes may not know of enough others.
 
@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from replidict.autopilot_state import AutopilotState
 from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.votes import Place, choose_voters, weakness
+from replidict.raft.discovery.votes import Place, choose_voters, weakness
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity, Members
 

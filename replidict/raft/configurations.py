@@ -1,0 +1,205 @@
+"""The configurations in the log: the members, and which of them vote (thesis, chapter 4).
+
+Rules:
+
+1. A configuration is in force as soon as its entry is in the log, even if the entry is not committed yet. It stays in
+   force until a later configuration replaces it or its entry is truncated (4.1).
+2. Until a change is committed, a node still accepts messages from the members that the change removes: one of them
+   may become the leader and truncate the change's entry (4.1).
+3. A node keeps all configurations above the applied index: if the entry of one of them is truncated, the previous
+   configuration is in force again. Of the configurations up to the applied index, a node keeps only the last one.
+4. If another member reports a committed configuration, a node adopts it immediately, before its own log has the
+   entry. Otherwise a node that was offline would look for the leader among former members. Such a configuration is
+   never reverted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Self
+
+import msgspec
+
+from replidict.autopilot_state import AutopilotState, MemberChange
+from replidict.machine import commands as cmd
+from replidict.machine.commands import Configuration
+from replidict.protocol.member_names import with_id
+from replidict.protocol.peer_messages import Entry, MembersAre
+from replidict.security import named_among
+from replidict.storage import schema
+
+
+@dataclass(frozen=True)
+class MemberSet:
+    """The configuration in the entry at `index`: the addresses of the members, and their node ids if known. `readers`
+    are the learners that are never promoted."""
+
+    index: int
+    voters: frozenset[str]
+    learners: frozenset[str] = frozenset()
+    readers: frozenset[str] = frozenset()
+    node_ids: Mapping[str, str] = field(default_factory=dict)
+    autopilot: AutopilotState | None = None
+
+    @classmethod
+    def of(cls, index: int, source: Configuration | MembersAre | schema.Members) -> Self:
+        """Create a `MemberSet` from a log entry, a message or a record on disk."""
+        voters = frozenset(source.voters)
+        learners = frozenset(source.learners)
+        readers = frozenset(source.readers)
+        autopilot = cmd.autopilot_of(source) if isinstance(source, Configuration) else source.autopilot
+        return cls(index, voters, learners, readers, dict(source.node_ids), autopilot)
+
+    @cached_property
+    def promotable(self) -> frozenset[str]:
+        """The learners that become voters once they have caught up."""
+        return self.learners - self.readers - self.standbys
+
+    @cached_property
+    def standbys(self) -> frozenset[str]:
+        """The learners that become voters only when the cluster needs one (see `raft.discovery.autopilot`)."""
+        return frozenset() if self.autopilot is None else self.learners - self.readers
+
+    @property
+    def changes(self) -> tuple[MemberChange, ...]:
+        """The most recent automatic changes, oldest first."""
+        return () if self.autopilot is None else tuple(self.autopilot.changes)
+
+    @property
+    def all(self) -> frozenset[str]:
+        """All members, learners included."""
+        return self.voters | self.learners
+
+    def named(self, address: str) -> str:
+        """Return `address` as the configuration spells it, or unchanged if no member has this address."""
+        return named_among(self.all, address)
+
+    @cached_property
+    def identities(self) -> dict[str, str]:
+        """The known node ids by name, including those of forgotten members."""
+        forgotten = [] if self.autopilot is None else self.autopilot.forgotten
+        return {**{each.address: each.node_id for each in forgotten}, **self.node_ids}
+
+    def is_majority(self, addresses: Iterable[str]) -> bool:
+        """Whether `addresses` include more than half of the voters."""
+        return len(self.voters.intersection(addresses)) * 2 > len(self.voters)
+
+    def has_forgotten(self, node_id: str) -> bool:
+        """Whether the node with this id was removed only because it was silent, so that it may come back."""
+        return self.autopilot is not None and self.autopilot.find_forgotten(node_id) is not None
+
+    def without(self, address: str) -> Self:
+        """Return this configuration without any record of the node at `address`."""
+        return replace(
+            self,
+            voters=self.voters - {address},
+            learners=self.learners - {address},
+            readers=self.readers - {address},
+            node_ids={other: node_id for other, node_id in self.node_ids.items() if other != address},
+            autopilot=None if self.autopilot is None else self.autopilot.without(address),
+        )
+
+    def freeing(self, name: str, node_id: str | None) -> Self:
+        """Return this configuration, prepared for the node with this id to join under this name. A forgotten member
+        that has the name gets another one, so that it can still come back."""
+        if self.autopilot is None:
+            return self
+        forgotten = [
+            msgspec.structs.replace(each, address=with_id(name, each.node_id)) if each.address == name else each
+            for each in self.autopilot.forgotten
+            if each.node_id != node_id
+        ]
+        return replace(self, autopilot=msgspec.structs.replace(self.autopilot, forgotten=forgotten))
+
+    def configuration(self) -> Configuration:
+        """Return this configuration as a command for the log."""
+        members = sorted(self.voters), sorted(self.learners), dict(self.node_ids), sorted(self.readers)
+        if self.autopilot is None:
+            return Configuration(*members)
+        return cmd.AutopilotConfiguration(*members, autopilot=self.autopilot)
+
+    def stored(self) -> schema.Members:
+        """Return this configuration as a record for the disk."""
+        return schema.Members.of(self.index, self.configuration())
+
+
+class Configurations:
+    """The configurations in the log, oldest first; the last one is in force."""
+
+    def __init__(self, applied: MemberSet, entries: Iterable[Entry] = ()) -> None:
+        """Start with the applied configuration, and add any configurations found in `entries`."""
+        self._known = [applied]
+        self.current = applied
+        """The configuration in force."""
+        self.note(entries)
+
+    @property
+    def addresses(self) -> frozenset[str]:
+        """The addresses of all members in any of these configurations. This node accepts their messages (rule 2)."""
+        return frozenset().union(*(members.all for members in self._known))
+
+    def identity(self, address: str) -> str | None:
+        """Return the id of the node at this address, according to the latest configuration that includes the address.
+        Returns None if the id is unknown."""
+        latest = next((members for members in reversed(self._known) if address in members.all), self.current)
+        return latest.node_ids.get(address)
+
+    def name_of(self, node_id: str) -> str | None:
+        """Return the name of the member with this id, or None if there is none whose messages this node accepts."""
+        names = (
+            name for members in reversed(self._known) for name, known in members.node_ids.items() if known == node_id
+        )
+        name = next(names, None)
+        return name if name is not None and self.identity(name) == node_id else None
+
+    def own_name(self, node_id: str) -> str | None:
+        """Like `name_of`, but a forgotten member has a name, too. It gets another one if its own is given away."""
+        known = (each for members in reversed(self._known) for each in members.identities.items())
+        return next((name for name, other in known if other == node_id), None)
+
+    def committed(self, commit_index: int) -> MemberSet:
+        """The last configuration known to be committed."""
+        return next((members for members in reversed(self._known) if members.index <= commit_index), self._known[0])
+
+    def note(self, entries: Iterable[Entry]) -> bool:
+        """Add any configurations found in new log entries. Returns whether there were any."""
+        before = len(self._known)
+        for entry in entries:
+            if cmd.is_configuration(entry.command) and entry.index > self.current.index:
+                configuration = cmd.decode_at(entry.index, entry.command)
+                if isinstance(configuration, Configuration):
+                    self.current = MemberSet.of(entry.index, configuration)
+                    self._known.append(self.current)
+        return len(self._known) != before
+
+    def cut(self, index: int) -> bool:
+        """Drop the configurations at `index` and above, whose entries were truncated. Returns whether there were
+        any."""
+        before = len(self._known)
+        self._known = [self._known[0], *(m for m in self._known[1:] if m.index < index)]
+        self.current = self._known[-1]
+        return len(self._known) != before
+
+    def adopt(self, committed: MemberSet, commit_index: int) -> bool:
+        """Adopt a configuration that another member knows to be committed (rule 4). Returns whether it was new."""
+        if committed.index <= self.committed(commit_index).index:
+            return False
+        self._known = [committed, *(members for members in self._known if members.index > committed.index)]
+        self.current = self._known[-1]
+        return True
+
+    def holds(self, members: MemberSet) -> bool:
+        """Whether `members` is one of these configurations."""
+        return members in self._known
+
+    def applied(self, index: int) -> MemberSet | None:
+        """Drop the configurations that are obsolete now that all entries up to `index` are applied.
+
+        Returns the newly applied configuration, or None if the applied one has not changed.
+        """
+        if len(self._known) == 1 or (applied := self.committed(index)) is self._known[0]:
+            return None
+        del self._known[: self._known.index(applied)]
+        return applied

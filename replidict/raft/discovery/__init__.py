@@ -1,0 +1,1 @@
+"""What a cluster that uses `discover` decides for itself: how it is founded, and which members vote."""

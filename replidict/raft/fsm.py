@@ -1,0 +1,58 @@
+"""`FSM`: what Raft needs of the finite state machine that it replicates. `StateMachine` implements it.
+
+Apply
+    The engine passes each committed entry to `apply`, in the order of the log.
+Snapshot
+    After some entries, the engine calls `take_changes`, and the store writes those changes to its state table. A
+    snapshot is a copy of that table (`storage.snapshot.create`), so the machine never pauses to serialize its state.
+Restore
+    A node that starts, or has received a snapshot, reads the table into a `LoadedState`, and passes it to `restore`.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from replidict.machine.coordination import SystemRows
+from replidict.machine.outcomes import Changes, Outcome
+from replidict.machine.state_machine import LoadedState, ReplacedState
+from replidict.machine.term_ids import TermIds
+
+
+class FSM(ReplacedState, Protocol):
+    """A deterministic state machine: the same entries give the same state on every node."""
+
+    level: int
+    """The cluster's feature level, which says what kinds of entries a leader may append."""
+
+    # -- apply --------------------------------------------------------------------------------------------------------
+
+    def apply(self, index: int, command: bytes) -> Outcome:
+        """Apply the next committed entry. Raises `StorageError` if that fails, and the node must then stop."""
+
+    # -- snapshot -----------------------------------------------------------------------------------------------------
+
+    def take_changes(self) -> Changes:
+        """Return the rows that have changed since the last call."""
+
+    @property
+    def has_many_changes(self) -> bool:
+        """Whether the engine should take the changes, and attend to other work, before it applies more entries."""
+
+    # -- restore ------------------------------------------------------------------------------------------------------
+
+    def restore(self, state: LoadedState) -> None:
+        """Replace the whole state with that of a snapshot."""
+
+    # -- detecting divergence, which is not part of Raft --------------------------------------------------------------
+
+    def digest(self) -> bytes:
+        """Return a hash of the state, which the members compare (see `raft.digest_comparison`)."""
+
+    def digest_is_slow(self) -> bool:
+        """Whether `digest` would take a long time now."""
+
+    # `raft.divergence` reads these to check that a snapshot continues this machine's history.
+    revision: int
+    term_ids: TermIds
+    system_rows: SystemRows
