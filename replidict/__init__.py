@@ -1,30 +1,124 @@
 """A dict that survives the loss of the machine it runs on."""
 
-import os as _os
-import sys as _sys
+# This loads the engine and the storage, although only opening a dict needs them. Deferring them would break a program
+# that drops its privileges before opening, and could mix two releases in a server that is upgraded before it forks.
+
 import typing as _typing
 
-from replidict.runtime import lazy_cryptography as _lazy_cryptography  # noqa: F401 -- imported for its effect
+from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
+from replidict.api.archive import Archive, Past, Version
+from replidict.api.leadership import Leadership
+from replidict.api.leases import Lease
+from replidict.api.locks import Held, Lock, Semaphore
+from replidict.api.queues import Job, JobCounts, JobInfo, Queue
+from replidict.api.registrations import Registration
+from replidict.api.replicated_dict import ReplicatedDict, SubDict
+from replidict.api.schedules import Schedule
+from replidict.api.streams import Entry, Following, Stream
+from replidict.api.transaction import Transaction
+from replidict.api.views import Versioned
+from replidict.api.watch import Change, Event, Watch
+from replidict.api.workers import Worker
+from replidict.autopilot_state import MemberChange
+from replidict.errors import (
+    AccessDenied,
+    ClosedError,
+    DecodingError,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    HistoryLost,
+    InUseError,
+    LeaseLost,
+    LockLost,
+    LockTimeout,
+    LostChangeWarning,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    RemovedError,
+    ReplidictError,
+    SecurityError,
+    StorageError,
+    TransactionConflict,
+)
+from replidict.machine.codec import Codec
+from replidict.operations.revert import Reverted
+from replidict.options import Options
+from replidict.security import TLS
+from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
+from replidict.storage.backup import Backup
+from replidict.version import __version__
 
-# The `replidict` command imports only what its subcommand needs, so that it starts quickly. A program gets everything
-# at once: otherwise the order of its handlers for exit and fork would depend on when it first uses a name.
-_started_as = "".join(_sys.orig_argv[-len(_sys.argv) :][:1])  # the script, or the module after `-m`
-if _typing.TYPE_CHECKING or _os.path.basename(_started_as) not in ("replidict", "replidict.exe"):
-    from replidict.api.public import *  # noqa: F403
-    from replidict.api.public import __all__ as __all__
+__all__ = [
+    "AccessDenied",
+    "Archive",
+    "Backup",
+    "Change",
+    "ClosedError",
+    "Codec",
+    "DictFull",
+    "DiskFull",
+    "DecodingError",
+    "EncodingError",
+    "Entry",
+    "Event",
+    "Following",
+    "HistoryLost",
+    "Held",
+    "InUseError",
+    "Job",
+    "JobCounts",
+    "JobInfo",
+    "Leadership",
+    "Lease",
+    "LeaseLost",
+    "Lock",
+    "LockInfo",
+    "LockLost",
+    "LockTimeout",
+    "LostChangeWarning",
+    "Member",
+    "MemberChange",
+    "NotCommitted",
+    "Options",
+    "OutcomeUnknown",
+    "Past",
+    "Queue",
+    "Quota",
+    "ReadTimeout",
+    "Registration",
+    "RemovedError",
+    "ReplicatedDict",
+    "ReplidictError",
+    "Reverted",
+    "Schedule",
+    "SecurityError",
+    "Semaphore",
+    "Status",
+    "StorageError",
+    "Stream",
+    "SubDict",
+    "TLS",
+    "TokenInfo",
+    "Transaction",
+    "TransactionConflict",
+    "Usage",
+    "Version",
+    "Versioned",
+    "Watch",
+    "Worker",
+    "__version__",
+]
 
 if _typing.TYPE_CHECKING:
     from replidict import aio as aio
 else:
 
     def __getattr__(name: str) -> object:
-        if name == "aio":  # loaded on first use, because it imports asyncio
+        """Export `replidict.aio` on first use, so that a program without coroutines doesn't load asyncio."""
+        if name == "aio":
             import replidict.aio
 
             return replidict.aio
-        if name[:1].isupper() or name in ("__all__", "__version__"):  # other names are those of submodules
-            from replidict.api import public
-
-            if name in ("__all__", *public.__all__):
-                return getattr(public, name)
         raise AttributeError(f"module 'replidict' has no attribute {name!r}")

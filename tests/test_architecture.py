@@ -338,6 +338,12 @@ def test_pysyncobj_is_used_through_its_public_names() -> None:
     assert [module for module in modules() if re.search(r"\b_?SyncObj", path_of(module).read_text())] == []
 
 
+def test_two_modules_import_pysyncobj() -> None:
+    """The others take its names from them, so a reader sees at once what it is used for."""
+    importers = {module for module in modules() if "from pysyncobj" in path_of(module).read_text()}
+    assert importers == {"protocol.transport", "runtime.poller"}
+
+
 def test_the_state_machine_knows_no_outside() -> None:
     """The state machine imports no clock, no randomness, no threads and no I/O (guarantee: Identical everywhere)."""
     for module in (each for each in modules() if folder_of(each) == "machine"):
@@ -407,11 +413,28 @@ def test_all_is_complete() -> None:
 
 def test_init_only_names() -> None:
     """The modules that export the public names contain only a docstring, imports and `__all__`."""
-    for docstring, *rest in (parse("api.public").body, parse("aio").body):
+    *package, export_of_aio = ast.parse(inspect.getsource(replidict)).body
+    assert "from replidict import aio as aio" in ast.unparse(export_of_aio)
+    for docstring, *rest in (package, parse("aio").body):
         assert isinstance(docstring, ast.Expr)
         for node in rest:
             text = ast.unparse(node)
             assert isinstance(node, ast.Import | ast.ImportFrom) or text.startswith("__all__ = "), text
+
+
+def test_a_statement_assigns_one_thing() -> None:
+    """There is no `a = b = x`, and `a, b = x, y` is only for values that are exchanged."""
+
+    def assigns_several(node: ast.Assign) -> bool:
+        target, *others = node.targets
+        if not (isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple)):
+            return bool(others)
+        assigned = {ast.unparse(each) for each in target.elts}
+        return assigned.isdisjoint(ast.unparse(each) for each in ast.walk(node.value))
+
+    assert not [
+        (module, node.lineno) for module in modules() for node in nodes(module, ast.Assign) if assigns_several(node)
+    ]
 
 
 def _public() -> Iterator[tuple[str, object]]:

@@ -99,7 +99,7 @@ def check_wheel(wheel: Path) -> None:
     assert "replidict/py.typed" in package
     info = {name.split("/", 1)[1]: data for name, data in held.items() if name not in package}
     assert {"METADATA", "RECORD", "WHEEL", "entry_points.txt", "licenses/LICENSE"} == set(info), sorted(info)
-    assert b"replidict = replidict.command.main:main" in info["entry_points.txt"]
+    assert b"replidict = _replidict_command:main" in info["entry_points.txt"]
     assert b"Root-Is-Purelib: true" in info["WHEEL"]
     check_metadata(BytesParser().parsebytes(info["METADATA"]))
 

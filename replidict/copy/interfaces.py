@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from pysyncobj.poller import Poller
+from replidict.runtime.poller import Poller
 
 
 class LeaderRoute(Protocol):

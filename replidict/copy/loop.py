@@ -15,7 +15,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from math import inf
 
-from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 from typing_extensions import override
 
 from replidict.copy.dict_copy import DictCopy
@@ -24,6 +23,7 @@ from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import on_long_work
 from replidict.runtime.operating_system import PipeEnd, pipe
+from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import OWN_THREADS, OwnThread, clock, node_thread
 from replidict.runtime.watchdog import Sample, sampler
 from replidict.storage.lost_files import FilesLostError

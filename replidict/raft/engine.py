@@ -24,12 +24,11 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from pysyncobj.node import Node
-
 from replidict.errors import StorageError, removed
 from replidict.machine.state_machine import LoadedState
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
+from replidict.protocol.transport import Node
 from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.digest_comparison import DigestComparison

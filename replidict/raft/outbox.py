@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
-from pysyncobj.node import Node
 
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, LinksTried, Message, SnapshotReply
+from replidict.protocol.transport import Node
 from replidict.raft.divergence import check_conflict
 from replidict.raft.peer import Peer
 from replidict.raft.state import LEADER, RaftState

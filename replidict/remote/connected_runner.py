@@ -8,7 +8,6 @@ import time
 from functools import partial
 from pathlib import Path
 
-from pysyncobj.poller import Poller, createPoller
 from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
@@ -24,6 +23,7 @@ from replidict.remote.node_search import RETRY_PAUSE
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.remote.remote_runner import RemoteRunner
 from replidict.runtime.fork_hooks import workers_will_be_forked
+from replidict.runtime.poller import Poller, createPoller
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.security import Security, is_same
 from replidict.storage.backup import Backup, make_backup

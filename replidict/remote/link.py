@@ -24,7 +24,6 @@ from math import inf
 from typing import Protocol, TypeVar
 
 import msgspec
-from pysyncobj.poller import Poller
 
 from replidict.copy.leases import HeldLeases
 from replidict.copy.proposals import Proposals
@@ -32,6 +31,7 @@ from replidict.errors import ReplidictError, StorageError, printable
 from replidict.machine.state_machine import StateMachine
 from replidict.options import NO_NETWORK
 from replidict.protocol import copy_messages as msg
+from replidict.runtime.poller import Poller
 from replidict.runtime.threads import Latch
 from replidict.runtime.watchdog import Stuck
 from replidict.status import Status

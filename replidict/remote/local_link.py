@@ -11,7 +11,6 @@ from dataclasses import replace
 from math import inf
 
 from msgspec.structs import replace as replace_in
-from pysyncobj.poller import createPoller
 from typing_extensions import override
 
 from replidict.copy.loop import LONGEST_PAUSE
@@ -21,6 +20,7 @@ from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink, decoded
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.poller import createPoller
 from replidict.runtime.threads import clock
 from replidict.runtime.watchdog import Stuck, stuck_after
 from replidict.status import Status

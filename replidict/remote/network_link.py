@@ -29,7 +29,6 @@ from functools import partial
 from math import inf
 
 import msgspec
-from pysyncobj.poller import Poller
 from typing_extensions import override
 
 from replidict.errors import ReplidictError, StorageError
@@ -46,6 +45,7 @@ from replidict.remote.overdue import PATIENCE, PROMPT, Overdue
 from replidict.remote.side_connection import SideConnection
 from replidict.remote.way_back import WayBack
 from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.poller import Poller
 from replidict.status import Status
 from replidict.transport.framing import WireError
 from replidict.transport.timeouts import PING_INTERVAL

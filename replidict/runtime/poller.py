@@ -1,4 +1,4 @@
-"""A poller that stays fast with hundreds of idle sockets."""
+"""PySyncObj's poller, and one on top of it that stays fast with hundreds of idle sockets."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from pysyncobj.poller import POLL_EVENT_TYPE, Poller, createPoller
 from typing_extensions import override
 
 from replidict.runtime.fork_hooks import process_id
+
+__all__ = ["POLL_EVENT_TYPE", "Poller", "createPoller", "make_poller"]
 
 FEW = 32
 """How many descriptors are watched with `poll`, which pays for each of them in every call."""

@@ -9,6 +9,8 @@ This file must stay in this folder: a running program of an earlier release star
 import os
 import socket
 import sys
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
 
 
 def _daemonize() -> None:
@@ -34,15 +36,22 @@ def _receive() -> tuple[socket.socket, list[int], list[str]]:
     return channel, lock, os.fsdecode(channel.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)).split("\0")
 
 
+def _import_package(folder: str) -> None:
+    """Import `replidict` from the folder that the program has it from, which `sys.path` alone may not find."""
+    spec = PathFinder.find_spec("replidict", [os.path.dirname(folder)])
+    if spec is None or spec.loader is None:
+        raise ImportError(f"replidict is no longer installed in {folder}")
+    package = module_from_spec(spec)
+    sys.modules["replidict"] = package
+    spec.loader.exec_module(package)
+
+
 def _main() -> None:
     del sys.path[0]  # this file's folder
     _daemonize()
     channel, lock, folders = _receive()
     sys.path += folders[1:]
-    # Skip the package's `__init__`, which imports many modules that the node doesn't need.
-    package = type(sys)("replidict")
-    sys.modules["replidict"] = package
-    package.__path__ = folders[:1]
+    _import_package(folders[0])
     from replidict.server.node_process import run
 
     run(channel, lock)

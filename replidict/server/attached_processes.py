@@ -26,7 +26,6 @@ from queue import SimpleQueue
 
 import msgspec
 from msgspec.structs import replace as replace_in
-from pysyncobj.poller import POLL_EVENT_TYPE
 from typing_extensions import override
 
 from replidict.errors import ClosedError, ReplidictError, printable
@@ -38,6 +37,7 @@ from replidict.options import NO_NETWORK
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import user_id
+from replidict.runtime.poller import POLL_EVENT_TYPE
 from replidict.runtime.threads import Latch
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.feeds.copy_feed import CopyFeed, Subscriber

@@ -9,9 +9,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from pysyncobj.node import Node
-
 from replidict.node.raft_node import RaftNode
+from replidict.protocol.transport import Node
 from replidict.security import Security
 from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity

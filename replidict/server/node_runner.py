@@ -21,7 +21,6 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from pysyncobj.node import Node as NodeName
 from typing_extensions import override
 
 from replidict.archive.node_files import note_archive
@@ -46,6 +45,7 @@ from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.member_names import MOVING_LEVEL, without_id
+from replidict.protocol.transport import Node as NodeName
 from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy

@@ -9,12 +9,11 @@ from contextlib import closing
 from functools import partial
 from math import inf
 
-from pysyncobj.node import Node
-
 from replidict.client import Client
 from replidict.errors import ReplidictError, StorageError, printable
 from replidict.protocol.client_messages import RepairQuestion, RepairRequest, RepairVerdict
 from replidict.protocol.copy_messages import NodeSettings
+from replidict.protocol.transport import Node
 from replidict.repair.steps import Repair, RepairRefusedError
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.poller import make_poller

@@ -26,11 +26,10 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from pysyncobj.poller import POLL_EVENT_TYPE, Poller
-
 from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.operating_system import user_id
+from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 
 RECENT_NS = 20_000_000
 """A change time is not trusted until it is this old, in nanoseconds (rule 2). Linux rounds it to at most 10 ms."""

@@ -13,9 +13,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from pysyncobj.node import Node
-
 from replidict.errors import ReplidictError
+from replidict.protocol.transport import Node
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import CallInThread, Returned, clock
 from replidict.security import is_loopback, split_address

@@ -7,11 +7,10 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from pysyncobj.poller import Poller
-
 from replidict.errors import ReplidictError, SecurityError
 from replidict.options import FRAME_MAX
 from replidict.runtime.operating_system import unacknowledged_bytes
+from replidict.runtime.poller import Poller
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.transport.framing import WireError, frame

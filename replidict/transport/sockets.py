@@ -11,14 +11,13 @@ from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any
 
-from pysyncobj.node import Node
-from pysyncobj.poller import POLL_EVENT_TYPE, Poller
-
 from replidict.errors import ReplidictError
+from replidict.protocol.transport import Node
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import listen_alone, socket_error, usable_host
+from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, Received, SessionState, WireSession

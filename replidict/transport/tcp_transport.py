@@ -10,15 +10,14 @@ from functools import partial
 from math import inf
 from typing import Any, Protocol
 
-from pysyncobj.node import Node
-from pysyncobj.poller import Poller
-from pysyncobj.transport import Transport
 from typing_extensions import override
 
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Request
 from replidict.protocol.peer_messages import MembersAre, Message, Process, encode
+from replidict.protocol.transport import Node, Transport
 from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.poller import Poller
 from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
 from replidict.transport.certificate import make_certificate

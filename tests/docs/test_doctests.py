@@ -27,7 +27,6 @@ import replidict
 from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
 from replidict.aio import async_dict, leadership, leases, locks, queues, watch
-from replidict.api import public
 from tests.compat import old_release
 from tests.support.pages import LOOPBACK
 
@@ -172,7 +171,7 @@ def test_the_constructors_are_explained() -> None:
 
 def definition_of(name: str) -> ast.ClassDef:
     """The definition of a public class. `inspect` can't find it if its `__module__` is the package."""
-    imports = [node for node in ast.parse(inspect.getsource(public)).body if isinstance(node, ast.ImportFrom)]
+    imports = [node for node in ast.parse(inspect.getsource(replidict)).body if isinstance(node, ast.ImportFrom)]
     [module] = [str(node.module) for node in imports if name in [alias.name for alias in node.names]]
     body = ast.parse(inspect.getsource(sys.modules[module])).body
     return next(node for node in body if isinstance(node, ast.ClassDef) and node.name == name)

@@ -9,11 +9,10 @@ from functools import partial
 from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
 
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport
 from typing_extensions import override
 
 from replidict.protocol.peer_messages import MembersAre, Message, Process, decode, encode
+from replidict.protocol.transport import Node, Transport
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
 from replidict.transport.tcp_transport import MemberInterface, is_another, refusal
