@@ -48,7 +48,9 @@ _log_throttle = LogThrottle("HTTP")
 
 logger = logging.getLogger(__name__)
 
-KEEP_ALIVE_SECONDS = 30
+KEEP_ALIVE_SECONDS = 75
+"""How long an idle connection stays open. Load balancers commonly keep theirs for 60 seconds, and answer with 502 if
+the server closes one just as they reuse it."""
 GRACE_SECONDS = 10
 BACKLOG = 2048
 """The largest number of connections that may wait to be accepted."""

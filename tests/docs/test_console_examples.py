@@ -60,7 +60,7 @@ def test_all_of_http_is_documented() -> None:
     for parameter in ("consistency", "max_staleness", "timeout", "prefix", "limit", "after"):
         assert f"`{parameter}=" in page
     assert (MAX_LIMIT, LIMIT, TIMEOUT, MAX_TIMEOUT) == (1000, 100, 10.0, 60.0), "as the page says"
-    assert (HEAD_SECONDS, SECONDS, TAKING_SECONDS, KEEP_ALIVE_SECONDS) == (10.0, 30.0, 30.0, 30), "as the page says"
+    assert (HEAD_SECONDS, SECONDS, TAKING_SECONDS, KEEP_ALIVE_SECONDS) == (10.0, 30.0, 30.0, 75), "as the page says"
 
 
 def test_what_is_compared() -> None:
