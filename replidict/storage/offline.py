@@ -7,14 +7,13 @@ import os
 import shutil
 import sqlite3
 import struct
-import sys
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,9 +34,6 @@ from replidict.storage.log import log_rows
 from replidict.storage.snapshot import check_rows, nothing
 from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import wal_of
-
-if TYPE_CHECKING:
-    from sqlite_utils import Database
 
 # -- inspection -------------------------------------------------------------------------------------------------------
 #
@@ -201,15 +197,14 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             db = ends.enter_context(
                 closing(sqlite3.connect(readable(file, ends, has_lock=True), uri=True, isolation_level=None))
             )
-            tables = _tables_of(db)
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
                 number = schema.FIRST
             first, last_index, last_term, committed, entries = _log(db, number, metadata["log_start"], last)
             committed = max(committed, metadata["applied"].index)
-            settled, between = _configurations(tables, metadata["members"], committed)
-            level = _level(tables, committed)
+            settled, between = _configurations(db, metadata["members"], committed)
+            level = _level(db, committed)
             machine = StateMachine(DEFAULT_CODEC)
             if damage is None:
                 try:
@@ -229,7 +224,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             refused_copy = why if directory.is_about_copy(why) else None
             damage = damage or (None if refused_copy else why or None)
             identity = metadata["identity"]
-            addresses = _addresses(tables) | {identity.node_id: identity.address}
+            addresses = _addresses(db) | {identity.node_id: identity.address}
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
         if damage is None and is_damage(error):
             raise damaged(file, f"can't be read: {error}") from error
@@ -264,22 +259,6 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         last_revision=machine.revision,
         origin=machine.system_rows.get("identity", b"").decode(),
     )
-
-
-def _tables_of(db: sqlite3.Connection) -> Database:
-    """Wrap a connection with sqlite-utils. Only the commands may call this, never a user's program.
-
-    sqlite-utils imports pandas and NumPy if they are installed. They are not needed here, take 100 MiB, and may be
-    broken, so they are hidden meanwhile.
-    """
-    hidden = [name for name in ("pandas", "numpy") if name not in sys.modules]
-    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None makes an import fail
-    try:
-        from sqlite_utils import Database
-    finally:
-        for name in hidden:
-            del sys.modules[name]
-    return Database(db, recursive_triggers=False, execute_plugins=False)
 
 
 def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
@@ -322,29 +301,30 @@ def _log(
     return first, last_index, last_term, committed, entries
 
 
-def _addresses(tables: Database) -> dict[str, str]:
+def _addresses(db: sqlite3.Connection) -> dict[str, str]:
     """Return the addresses of the peers that have moved, or none if that row is damaged."""
     try:
-        rows = tables.table("fact").rows_where("name = 'pins'")
-        return dict(schema.read_metadata((row["name"], row["data"]) for row in rows)["pins"].addresses)
+        rows = db.execute("SELECT name, data FROM fact WHERE name = 'pins'")
+        return dict(schema.read_metadata(rows)["pins"].addresses)
     except (KeyError, *FAILURES):
         return {}
 
 
-def _commands(tables: Database, where: str, index: int) -> Iterator[tuple[int, bytes]]:
+def _commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[int, bytes]]:
     """Yield the index and the command of the matching log entries, in order. Leaves out those that are damaged, or
     whose large values are stored separately."""
-    for row in tables.table("log").rows_where(where, [index], order_by="idx"):
-        if row["crc"] == schema.log_crc(row["idx"], row["term"], row["command"], row["committed"]):
-            yield row["idx"], row["command"]
+    rows = db.execute(f"SELECT idx, term, command, committed, crc FROM log WHERE {where} ORDER BY idx", (index,))
+    for at, term, command, committed, crc in rows:
+        if crc == schema.log_crc(at, term, command, committed):
+            yield at, command
 
 
 def _configurations(
-    tables: Database, settled: schema.Members, committed: int
+    db: sqlite3.Connection, settled: schema.Members, committed: int
 ) -> tuple[schema.Members, list[schema.Members]]:
     """Return the last configuration that is known to be committed, and the later ones in the log."""
     between: list[schema.Members] = []
-    for index, command in _commands(tables, "idx > ?", settled.index):
+    for index, command in _commands(db, "idx > ?", settled.index):
         decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
         if isinstance(decoded, cmd.Configuration):
             members = schema.Members.of(index, decoded)
@@ -355,13 +335,13 @@ def _configurations(
     return settled, between
 
 
-def _level(tables: Database, committed: int) -> int:
+def _level(db: sqlite3.Connection, committed: int) -> int:
     """Return the cluster's feature level, according to the state table and the committed entries in the log."""
-    kept = tables.table("kept")
-    if not kept.exists():
+    if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'kept'").fetchone() is None:
         return 1
-    levels = [1, *(msgspec.msgpack.decode(row["data"], type=int) for row in kept.rows_where("name = 'level'"))]
-    for index, command in _commands(tables, "idx <= ?", committed):
+    rows = db.execute("SELECT data FROM kept WHERE name = 'level'")
+    levels = [1, *(msgspec.msgpack.decode(data, type=int) for (data,) in rows)]
+    for index, command in _commands(db, "idx <= ?", committed):
         if cmd.raises_level(command) and isinstance(decoded := cmd.decode_at(index, command), cmd.RaiseLevel):
             levels.append(decoded.level)
     return max(levels)

@@ -337,15 +337,6 @@ def test_a_zeroed_row_is_damage(row):
         list(schema.checked(db.execute(f"SELECT {row}"), schema.log_crc, "log entry {}"))
 
 
-def test_inspect_needs_no_working_pandas(stopped, tmp_path):
-    """sqlite-utils would import it."""
-    for name in ("pandas", "numpy"):
-        (tmp_path / f"{name}.py").write_text("raise ValueError('binary incompatibility')")
-    command = [sys.executable, "-m", "replidict", "inspect", stopped]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stderr
-
-
 # -- the background check ----------------------------------------------------------------------------------------------
 
 
