@@ -6,7 +6,9 @@ Rules:
    at its address, and so is every node by the holder of a token.
 2. If a node without an address is not running, a provisional one runs for as long as commands use it. It gives way to
    the first program that opens the dict, so that the program's own settings apply.
-3. No node is started in a directory that has no dict, or that belongs to another user or to a member.
+3. A provisional node keeps the directory's feature level, and the limits that its program last ran with. If an earlier
+   release ran last, only `max_dict_bytes` is known, so no snapshot is deleted.
+4. No node is started in a directory that has no dict, or that belongs to another user or to a member.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ import os
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,18 +31,26 @@ from replidict.options import NO_NETWORK, Options
 from replidict.runtime.operating_system import user_id
 from replidict.security import Security, security_for
 from replidict.storage import directory
+from replidict.storage.last_run import limits_of
 from replidict.version import OLDEST
 
 
-def options_for(path: Path, given: Options) -> Options:
-    """Return options that leave a directory as its program keeps it: with all its snapshots, and at its level."""
-    return replace(given, snapshot_retain=1_000_000, max_feature_level=max(directory.level_of(path), OLDEST.level))
+def open_directory(path: Path, given: Mapping[str, Any], timeout: float) -> ReplicatedDict[Any, Any]:
+    """Attach to the node of a directory without a copy, and start it if necessary (rules 2 and 3). `given` has the
+    options that the user has set, by name."""
+    limits: dict[str, Any] = limits_of(path) or {
+        "max_dict_bytes": directory.size_limit_of(path),
+        "snapshot_retain": 1_000_000,
+    }
+    level = max(directory.level_of(path), OLDEST.level)
+    options = Options(**{**limits, **given, "max_feature_level": level})
+    return open_provisionally(path, options, timeout)
 
 
 class LocalNode:
     """The node in a directory, which may not be running."""
 
-    def __init__(self, path: str, options: Options) -> None:
+    def __init__(self, path: str, options: Mapping[str, Any]) -> None:
         """`options` are those of the URL. Raises `UnreachableError` if there is no dict, or `StorageError` if it can't
         be read."""
         self.path = directory.absolute(path)
@@ -87,7 +96,7 @@ class LocalNode:
     def open(self, timeout: float) -> ReplicatedDict[Any, Any]:
         """Attach to the node without a copy, and start it if necessary (rule 2)."""
         with as_unreachable():
-            return open_provisionally(self.path, options_for(self.path, self._options), timeout)
+            return open_directory(self.path, self._options, timeout)
 
     def connect(self, timeout: float) -> Client:
         """Return a client of the node, which is kept running until the command ends."""

@@ -19,7 +19,7 @@ from typing_extensions import override
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, printable
-from replidict.options import Options, parse_duration, parse_size
+from replidict.options import OPTION_TYPES, parse_duration, parse_size
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
@@ -263,7 +263,8 @@ def _url_settings(text: str) -> dict[str, Any]:
         return {}
     from replidict.contrib.settings import settings_of, with_files
 
-    return with_files(settings_of(text, {}))
+    settings = settings_of(text, {})
+    return settings | with_files(settings)
 
 
 def directory_in(text: str) -> str:
@@ -282,7 +283,7 @@ def nodes_of(option: str) -> list[str] | LocalNode:
     if url.get("path") or (not url and _is_directory(option)):
         from replidict.command.local_node import LocalNode
 
-        return LocalNode(url.get("path", option), url.get("options", Options()))
+        return LocalNode(url.get("path", option), {name: url[name] for name in OPTION_TYPES if name in url})
     listed = url.get("connect", option)
     if "://" in listed:  # it may contain a password, so it is not repeated
         raise click.UsageError(

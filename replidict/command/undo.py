@@ -28,7 +28,7 @@ from replidict.archive.sources import Contents
 from replidict.archive.urls import for_shell
 from replidict.command.disk import archive_location, check_is_file, check_is_local, describe_address
 from replidict.command.literals import for_scripts, hint_at_prefix, literal_key_option, read, shown, utf8
-from replidict.command.local_node import options_for
+from replidict.command.local_node import open_directory
 from replidict.command.lock import connect_without_copy
 from replidict.command.moments import parse_moment
 from replidict.command.options import PATH, Protection, as_json_option, directory_in, node_options, nodes_of
@@ -40,12 +40,12 @@ from replidict.command.output import (
     progress,
     shortened,
 )
-from replidict.errors import OutcomeUnknown, ReplidictError, counted
+from replidict.errors import OutcomeUnknown, ReplidictError, StorageError, counted
 from replidict.machine.codec import DEFAULT_CODEC, decode_key, to_json, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
 from replidict.operations.revert import Deviation
-from replidict.options import NO_NETWORK, Options
+from replidict.options import NO_NETWORK
 from replidict.runtime.paths import expand_home
 from replidict.runtime.progress import Progress
 from replidict.security import member_of
@@ -280,14 +280,9 @@ def _names(node: str, path: Path) -> bool:
 
 def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
     try:
-        return ReplicatedDict(path, timeout=timeout, options=options_for(path, Options()))
-    except directory.InUseError:
-        return _attach(path, timeout)
-
-
-def _attach(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
-    try:
-        return ReplicatedDict.attach(path, timeout=timeout, copy=False)
+        return open_directory(path, {}, timeout)
+    except StorageError:
+        raise
     except ReplidictError as error:
         raise Failure(f"{error}. Or stop the program, and run this command again: the history stays") from error
 

@@ -184,6 +184,10 @@ class RaftNode(DictCopy, EngineListener):
                 place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
             )
 
+    def note_limits(self) -> None:
+        """Record this node's limits for a command that starts it later."""
+        self._last_run.note_limits(self.engine.state.options)
+
     def _enter(self, beginning: InitialState) -> None:
         """Become a member of the cluster that the newcomer has founded or joined."""
         own = self.engine.address

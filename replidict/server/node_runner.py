@@ -281,6 +281,8 @@ class NodeRunner(ThreadRunner):
             self.address = store.identity.address
             self.path = directory.path
             self._check_founders(settings.founders)
+            if self.address == NO_NETWORK and not settings.provisional:
+                self.node.note_limits()
             self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
             self.backups = Backups(self.node, self.directory.path)
             self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)

@@ -21,6 +21,7 @@ from replidict.server.discover_source import Source
 from replidict.server.joining import Joiner, joiner
 from replidict.server.node_runner import NodeRunner
 from replidict.storage.directory import Directory, InUseError, absolute
+from replidict.storage.directory_lock import is_provisional
 from replidict.transport import unix
 from replidict.transport.framing import frame
 
@@ -52,34 +53,41 @@ PAUSE = 0.02
 GIVE_WAY_WITHIN = 10.0
 """How long `replidict serve` waits for a node process that is starting or stopping, in seconds."""
 
+PROVISIONAL_WITHIN = 60.0
+"""How long a program waits for a provisional node, which can't give way until it has loaded the dict, in seconds."""
+
 
 def locked(path: str | os.PathLike[str]) -> Directory:
     """Lock a directory, so that this process can run the node itself. If a node process holds the lock, ask it to exit.
-    It keeps running if programs are using the dict.
+    It keeps running if programs are using the dict, but gives way if only commands are.
 
     Raises `StorageError` if the directory can't be locked.
     """
     try:
         return node_runner.locked(path)
     except InUseError:
+        if is_provisional(absolute(path)):
+            return taken_over(path, PROVISIONAL_WITHIN)
         _ask(path, msg.Leave())
         return node_runner.locked(path)
 
 
-def taken_over(path: str | os.PathLike[str]) -> Directory:
-    """Lock a directory for `replidict serve`. If a node process holds the lock, ask it to hand the lock over. It does
-    so even if programs are using the dict.
+def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
+    """Lock a directory within this many seconds. If a node process holds the lock, ask it to hand the lock over. It
+    does so even if programs are using the dict.
 
     Raises `StorageError` if the directory can't be locked.
     """
-    deadline = clock() + GIVE_WAY_WITHIN
+    deadline = clock() + seconds
     while True:
         try:
             return Directory(path)
         except InUseError:
             reply, descriptors = _ask(path, msg.GiveWay())
             if descriptors:
-                return Directory(path, descriptors)
+                directory = Directory(path, descriptors)
+                directory.lock.set_provisional(False)
+                return directory
             if reply or clock() >= deadline:
                 raise
             time.sleep(PAUSE)  # the node process may be starting or stopping

@@ -366,6 +366,7 @@ class AttachedRunner(RemoteRunner):
         reap(self._node_pid)
         try:
             directory = Directory(self.path, lock)
+            directory.lock.set_provisional(self._settings.provisional)
             if (command := node_command()) is not None:
                 self._starting = NodeStart(command, directory, self._settings, self._source)
             else:

@@ -22,6 +22,7 @@ import msgspec
 
 from replidict.errors import DamagedStorageError, RemovedError, StorageError
 from replidict.errors import InUseError as InUseError  # earlier releases pickled it under this name
+from replidict.machine.size.limit import LIMIT_ROW, decode_limit
 from replidict.protocol.discovery_messages import Promises
 from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
@@ -237,6 +238,16 @@ def level_of(path: Path) -> int:
             return schema.FileFormat(db).level
     except sqlite3.Error:
         return 0
+
+
+def size_limit_of(path: Path) -> int | None:
+    """Return the `max_dict_bytes` that the file in a directory records, if any. This does not lock the directory."""
+    try:
+        with closing(_peek(path / FILE_NAME)) as db:
+            row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
+            return None if row is None else decode_limit(row[0]).bytes
+    except (sqlite3.Error, TypeError, msgspec.MsgspecError):
+        return None
 
 
 def _peek(file: Path) -> sqlite3.Connection:

@@ -10,6 +10,8 @@ Rules:
 3. A process can hand the lock over to another one by sending it the file descriptors, because `flock` locks belong to
    open files and not to processes.
 4. To find out whether a node runs, a reader locks the file for a moment. A node that is starting waits for that.
+5. The file is empty, except while a command's provisional node holds the lock. So a program can tell that the node will
+   give way, even while that is still loading its data and can't be asked.
 """
 
 from __future__ import annotations
@@ -47,6 +49,14 @@ def is_locked(directory: Path) -> bool:
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+def is_provisional(directory: Path) -> bool:
+    """Whether the process that has locked this directory gives way to a program (rule 5)."""
+    try:
+        return (directory / NAME).stat().st_size > 0
+    except OSError:
+        return False
 
 
 def in_use(directory: Path) -> InUseError:
@@ -103,6 +113,15 @@ class DirectoryLock:
         except BaseException:
             self.release()
             raise
+        self.set_provisional(False)  # a provisional node may have been killed
+
+    def set_provisional(self, provisional: bool) -> None:
+        """Show whether the lock is held for a provisional node (rule 5)."""
+        size = 1 if provisional else 0
+        with suppress(OSError):  # the directory is then reported as in use, as for any other node
+            descriptor = self._held[-1].descriptor
+            if os.fstat(descriptor).st_size != size:
+                os.ftruncate(descriptor, size)
 
     @property
     def descriptors(self) -> list[int]:
@@ -180,6 +199,8 @@ class DirectoryLock:
 
     def release(self) -> None:
         """Release the lock. Idempotent. Don't call this in a forked child: it would release its parent's lock."""
+        if self.holds(self._file.parent):
+            self.set_provisional(False)
         while self._held:
             file = self._held.pop()
             with suppress(OSError, ValueError):  # `ValueError` if the descriptor is closed

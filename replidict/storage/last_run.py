@@ -1,5 +1,5 @@
 """The file `last-run`, from which a restarted node learns how long it was down, and which leases have lost their
-holder.
+holder. A command that starts the node learns from it which limits the directory's program has set.
 
 Rules:
 
@@ -11,6 +11,7 @@ Rules:
 3. The offset changes only a little while a node runs, so the file is rarely written.
 4. The earlier processes are dead if they had this very directory, because this process now has its lock. A copy of the
    directory proves nothing.
+5. The limits count under any boot id. An earlier release drops them when it runs, so they are never out of date.
 
 The offset has the same effect as storing the time with each log entry, but a write needs no further system call.
 """
@@ -25,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from replidict.options import Options
 from replidict.runtime.operating_system import BINARY
 from replidict.storage.store import Store
 
@@ -35,6 +37,12 @@ SIZE = 1000
 
 RUNS = 4
 """For how many runs the lease ids are remembered. A run may end before it has ended the leases of the previous one."""
+
+LIMITS = (
+    "max_key_bytes", "max_value_bytes", "max_command_bytes", "max_dict_bytes", "log_retain", "snapshot_retain",
+    "scrub_bytes_per_second", "history_entries", "history_bytes",
+)  # fmt: skip
+"""The options that are recorded."""
 
 
 class _RunRecord(msgspec.Struct):
@@ -53,13 +61,15 @@ class _RunRecord(msgspec.Struct):
     wait_for_programs: tuple[int, float] | None = None
     """The highest feature level that only the wait for old programs holds back, and when that began on the boot clock.
     The wait is void if an earlier release has run since. So each release needs a new name for this field."""
+    limits: dict[str, int | None] = {}
+    """The `LIMITS` with which a program last ran the node, if that has no address."""
 
 
 class LastRun:
     """What the previous run of a node has recorded, and what this one records for the next."""
 
     def __init__(self, store: Store, directory: Path, boot_id: str | None, clock: Callable[[], float]) -> None:
-        """`clock` is the boot clock. If `boot_id` is None, nothing is read or written."""
+        """`clock` is the boot clock. If `boot_id` is None, only the limits are recorded."""
         self._path = directory / NAME
         self._clock = clock
         self._known_boot = boot_id is not None
@@ -67,8 +77,10 @@ class LastRun:
         node = store.identity.cluster_id, store.identity.node_id
         run = _RunRecord(boot_id or "", node, _inode(directory))
         self._run = run
-        last = self._read() if self._known_boot else None
-        if last is not None and self._counts(last):
+        last = _read(self._path)
+        if last is not None:
+            run.limits = last.limits
+        if last is not None and self._known_boot and self._counts(last):
             if self._covers(last, store):
                 run.term = last.term
                 run.offset = last.offset
@@ -120,16 +132,17 @@ class LastRun:
         self._run.wait_for_programs = None if began is None else (level, began)
         self._write()
 
-    def _read(self) -> _RunRecord | None:
-        with suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
-            checksum = file.read(4)
-            data = file.read(SIZE)
-            if checksum == zlib.crc32(data).to_bytes(4):
-                return msgspec.json.decode(data, type=_RunRecord)
-        return None
+    def note_limits(self, options: Options) -> None:
+        """Record the limits with which a program runs the node (rule 5)."""
+        self._run.limits = {name: getattr(options, name) for name in LIMITS}
+        self._save()
 
     def _write(self) -> None:
-        if not self._known_boot or _inode(self._path.parent) != self._run.directory:
+        if self._known_boot:
+            self._save()
+
+    def _save(self) -> None:
+        if _inode(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
         create = self._create
         self._create = 0
@@ -144,6 +157,22 @@ class LastRun:
         except OSError:
             with suppress(OSError):  # if this fails, too, the node can't store any more entries either
                 self._path.unlink()
+
+
+def limits_of(directory: Path) -> dict[str, int | None]:
+    """Return the `LIMITS` of the program that last ran the node in a directory. The result is empty if they are
+    unknown. This does not lock the directory."""
+    last = _read(directory / NAME)
+    return {} if last is None else {name: last.limits[name] for name in LIMITS if name in last.limits}
+
+
+def _read(path: Path) -> _RunRecord | None:
+    with suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
+        checksum = file.read(4)
+        data = file.read(SIZE)
+        if checksum == zlib.crc32(data).to_bytes(4):
+            return msgspec.json.decode(data, type=_RunRecord)
+    return None
 
 
 def _inode(directory: Path) -> tuple[int, int]:

@@ -8,7 +8,9 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.command.local_node import LocalNode
-from replidict.storage.directory import level_of
+from replidict.server import opening
+from replidict.storage import last_run
+from replidict.storage.directory import Directory, InUseError, level_of
 from tests.support.clusters import free_addresses
 from tests.support.command import out, run
 from tests.support.wire import SECRET
@@ -51,7 +53,7 @@ def test_a_program_replaces_the_node_of_a_command(stopped):
     """The program's options then apply. A command keeps its lock, and its watch continues."""
     words = [sys.executable, "-m", "replidict", "watch", "--after", "1", "--node", stopped, "--timeout", "1m"]
     with (
-        LocalNode(str(stopped), Options()).open(60) as of_command,
+        LocalNode(str(stopped), {}).open(60) as of_command,
         of_command.lock("report", ttl=60),
         subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as watch,
     ):
@@ -64,6 +66,51 @@ def test_a_program_replaces_the_node_of_a_command(stopped):
                 assert "max_value_bytes=100" in run(str(stopped), "set", "k", "x" * 200).stderr
         finally:
             watch.kill()
+
+
+def test_a_program_without_share_replaces_it_too(stopped):
+    """A command must never keep the directory's program from starting. A second program is still refused."""
+    with LocalNode(str(stopped), {}).open(60) as of_command:
+        of_command["k"] = "before"
+        with ReplicatedDict(stopped) as d:
+            assert d["k"] == "before"
+            with pytest.raises(InUseError):
+                ReplicatedDict(stopped)
+
+
+def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, monkeypatch):
+    """Such a node is still loading the dict, or is about to stop."""
+    loading = Directory(stopped)
+    loading.lock.set_provisional(True)
+    asked = []
+
+    def ask(*_):
+        asked.append(True)
+        if len(asked) == 3:
+            loading.close()
+        return b"", []
+
+    monkeypatch.setattr(opening, "_ask", ask)
+    opening.locked(stopped).close()
+
+
+def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
+    """They outlast a reboot. A URL overrides them, but only for its own command."""
+    path = tmp_path / "d"
+    monkeypatch.setattr("replidict.server.node_runner.boot_id", lambda: None)
+    with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:
+        d["k"] = "v"
+    out(f"replidict://{path}?max_dict_bytes=10MB", "set", "large", given=b"x" * (9 << 19))
+    assert "is full" in run(str(path), "set", "more", "x" * 1000).stderr
+    assert not list(path.glob("snapshots/*")) + list(path.glob("history/*"))
+
+
+def test_the_size_limit_of_an_earlier_release_is_kept(tmp_path):
+    """Such a release has recorded it only in the database."""
+    with ReplicatedDict(tmp_path, options=Options(max_dict_bytes=100_000)) as d:
+        d["k"] = "v"
+    (tmp_path / last_run.NAME).unlink()
+    assert "is full" in run(str(tmp_path), "set", "large", "x" * 200_000).stderr
 
 
 class _Reversed:

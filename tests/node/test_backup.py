@@ -304,7 +304,7 @@ def test_a_place_with_a_node_is_refused(d: Dict, tmp_path: Path) -> None:
     (tmp_path / "d" / FILE_NAME).rename(tmp_path / "moved away")
     with pytest.raises(StorageError, match=r"what is left of one \(mark\)"):
         ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
-    assert left_in(tmp_path / "d") == ["ballast", "history", *["last-run"] * (sys.platform == "linux"), "lock", "mark"]
+    assert left_in(tmp_path / "d") == ["ballast", "history", "last-run", "lock", "mark"]
 
 
 def test_a_damaged_backup_is_refused(d: Dict, tmp_path: Path) -> None:
