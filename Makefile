@@ -1,6 +1,8 @@
 # Every target sets up what it needs: Python (3.11 or newer) and make are enough on a fresh machine, and for the tests
-# bash and curl.
-PYTHON ?= python3
+# bash and curl. Use nothing here that GNU make 3.81 lacks, because macOS has that.
+IS_RECENT := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null
+PYTHONS := python3 python3.15 python3.14 python3.13 python3.12 python3.11 python
+PYTHON ?= $(shell for each in $(PYTHONS); do $$each $(IS_RECENT) && echo $$each && break; done)
 SEEDS ?= 100
 VENV := .venv
 BIN := $(VENV)/bin
@@ -13,8 +15,11 @@ PYTEST := $(BIN)/python -m pytest --durations=10 -rfEs
 # Each worker takes whole files, in the order that tests/conftest.py gives them.
 BY_FILE := --dist=loadfile --no-loadscope-reorder
 
-# Only the files that have tests with this mark, because importing all the others takes long.
-marked = -m $(1) $$(grep -rl --include='test_*.py' mark.$(1) tests)
+# Keeps the output of parallel targets apart, if this make can.
+SYNC := $(if $(filter output-sync,$(.FEATURES)),--output-sync=target)
+
+# The test files that match a pattern. Importing all the others takes long.
+files_with = $$(grep -rlE --include='test_*.py' '$(1)' tests)
 
 # Modules are compiled when they are first imported. The tests start hundreds of interpreters, which must not repeat that.
 unexport PYTHONDONTWRITEBYTECODE
@@ -39,17 +44,17 @@ test-quick: $(VENV)/.smoke
 
 # Types come first, because some tests run mypy, too, and use its cache.
 test: $(READY)
-	$(MAKE) --jobs=2 --output-sync=target types $(BYTECODE)
-	$(MAKE) --jobs=3 --output-sync=target lint test-real test-simulated
+	$(MAKE) --jobs=2 $(SYNC) types $(BYTECODE)
+	$(MAKE) --jobs=3 $(SYNC) lint test-real test-simulated
 
 test-real: $(BYTECODE)
 	$(PYTEST) --numprocesses=3 $(BY_FILE) -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
 test-slow: $(BYTECODE)
-	$(PYTEST) --numprocesses=4 $(BY_FILE) $(call marked,slow)
+	$(PYTEST) --numprocesses=4 $(BY_FILE) -m slow $(call files_with,mark.slow|any_dict|dict_of_module|KINDS_BY_SPEED)
 
 test-simulated: $(BYTECODE)
-	$(PYTEST) $(call marked,simulated)
+	$(PYTEST) -m "simulated and not slow" $(call files_with,mark.simulated)
 
 # Compile the tests and what they import once, instead of in all workers at the same time.
 $(BYTECODE): $(READY)
@@ -88,16 +93,20 @@ release: $(VENV)/.group-release
 
 # Run this after a change of the dependencies. It keeps the other versions, unless you add UPGRADE=--upgrade.
 lock:
-	$(PYTHON) -m venv $(VENV)
+	$(create_venv)
 	$(PIP) uv
 	$(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --all-extras $(UPGRADE) \
 		$(addprefix --group=,dev smoke docs release install) \
 		--no-annotate --custom-compile-command 'make lock' --output-file $(LOCK)
 
+# An environment whose Python is too old or gone is replaced.
+define create_venv
+$(if $(shell $(or $(PYTHON),false) $(IS_RECENT) && echo found),,$(error Found no Python 3.11 or newer. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python))
+$(PYTHON) -m venv $(if $(shell $(BIN)/python $(IS_RECENT) && echo usable),,--clear) $(VENV)
+endef
+
 $(VENV)/.package: pyproject.toml $(LOCK)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo 'This needs Python 3.11 or newer. Name one, as in: make $(MAKECMDGOALS) PYTHON=python3.13' >&2; false; }
-	$(PYTHON) -m venv $(VENV)
+	$(create_venv)
 	$(PIP) pip
 	$(INSTALL) --editable .
 	touch $@

@@ -73,7 +73,7 @@ class Options:
             start with an older state without noticing.
         lease_reads: Whether a leader with a valid lease answers linearizable reads without asking a majority (thesis
             6.4.1). This is safe as long as no node's clock runs more than a tenth faster than another's. The clocks
-            need not show the same time.
+            need not show the same time. A leader whose virtual machine was paused can serve a stale read.
         max_key_bytes: The maximum size of an encoded key, in bytes. Must be at most 1 MiB.
         max_value_bytes: The maximum size of an encoded value, in bytes. Must be at most 512 MiB. While a node sends a
             large value or writes it to disk, it sends no heartbeats. So if you raise this limit, raise

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from replidict import ReplicatedDict
-from tests.support.clusters import KINDS, QUICK, Dict, Opener, alone, opener
+from tests.support.clusters import KINDS, KINDS_BY_SPEED, QUICK, Dict, Opener, alone, opener
 from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.wire import Certificates
 from tests.support.wire_nets import Net, a_net
@@ -124,14 +124,14 @@ def open_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opener
         yield function
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=KINDS_BY_SPEED)
 def any_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """Like `d`, but the test runs with each kind of dict."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
 def dict_of_module(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """A dict that the tests of a module share. They run with each kind of dict."""
     with alone(tmp_path_factory.mktemp("alone") / "n", request.param, options=QUICK, timeout=60.0) as opened:

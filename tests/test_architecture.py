@@ -392,7 +392,8 @@ def test_no_test_imports_from_a_test_module() -> None:
 def test_only_test_modules_mark_tests():
     """The Makefile finds slow and simulated tests by searching the test modules for these marks."""
     helpers = [path for path in TESTS.rglob("*.py") if not path.name.startswith("test_")]
-    assert not [path for path in helpers if re.search(r"mark\.(slow|simulated)", path.read_text())]
+    marking = [path.name for path in helpers if re.search(r"mark\.(slow|simulated)", path.read_text())]
+    assert marking == ["clusters.py"]  # in `KINDS_BY_SPEED`, for which the Makefile searches, too
 
 
 def test_modules_have_docstrings() -> None:

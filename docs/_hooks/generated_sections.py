@@ -1,24 +1,16 @@
-"""An MkDocs hook that includes what is written elsewhere: the README's guarantees, and the help of the command.
+"""An MkDocs hook that includes the help of the command.
 
-It replaces whatever stands between `<!-- site: NAME -->` and `<!-- end -->`. That text is for readers of a clone.
+It replaces whatever stands between `<!-- site: commands -->` and `<!-- end -->`. That text is for readers of a clone.
 """
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 
 from replidict.command.main import main
 
-README = Path(__file__).parents[2] / "README.md"
-PLACEHOLDER = re.compile(r"<!-- site: (\S+) -->.*?<!-- end -->", re.DOTALL)
-
-
-def guarantees() -> str:
-    """Return the README's guarantees, with links that are relative to `docs/`."""
-    _, rest = README.read_text(encoding="utf-8").split("\n## Guarantees\n")
-    return rest.partition("\n## ")[0].replace("](docs/", "](")
+PLACEHOLDER = re.compile(r"<!-- site: commands -->.*?<!-- end -->", re.DOTALL)
 
 
 def commands() -> str:
@@ -34,9 +26,6 @@ def _help_sections(command: click.Command, name: str, parent: click.Context | No
             yield from _help_sections(command.commands[child], child, context)
 
 
-SECTIONS = {"guarantees": guarantees, "commands": commands}
-
-
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace each placeholder with its section."""
-    return PLACEHOLDER.sub(lambda found: SECTIONS[found[1]](), markdown)
+    """Replace the placeholder with the help."""
+    return PLACEHOLDER.sub(lambda _: commands(), markdown)

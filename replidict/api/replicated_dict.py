@@ -2566,6 +2566,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def close(self) -> None:
         """Stop this node, and release its files and its address.
 
+        This releases the dict's locks and leases at once, so stop its workers, leaders and lock holders first.
+
         Thread-safe, idempotent, and allowed in signal handlers. Writes in progress in other threads raise
         `OutcomeUnknown` or `ClosedError`. `close` first waits until all writes made with `submit` have completed or
         timed out, or after Ctrl-C only as long as there is a leader. Then it waits up to ten seconds for the callbacks

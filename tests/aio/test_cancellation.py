@@ -18,7 +18,7 @@ import pytest
 from replidict import Held, Options, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
-from tests.support.clusters import KINDS, Dict, alone, standing_still, wait_until
+from tests.support.clusters import KINDS_BY_SPEED, Dict, alone, standing_still, wait_until
 from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of
 
@@ -64,7 +64,7 @@ class Cancelling:
                 error = thrown
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
 def d(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
     options = Options(durability="process", scrub_bytes_per_second=0)  # scrubbing opens a file, and tests count files
     with alone(tmp_path_factory.mktemp("cancelled") / "d", request.param, timeout=60.0, options=options) as opened:

@@ -19,7 +19,7 @@ from replidict.aio.async_dict import commit
 from replidict.api.core import DictCore
 from replidict.api.transaction import Commit
 from tests.support import clusters
-from tests.support.clusters import KINDS, QUICK, Dict, opener_for
+from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, opener_for
 from tests.support.internals import copy_of, runner_of
 
 Dicts = list[Dict]
@@ -45,7 +45,7 @@ def codec() -> Json:
     return Json()
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
 def cluster(codec: Json, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dicts]:
     """Three dicts of one kind, each with a node of its own."""
     root = tmp_path_factory.mktemp("codecs")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from replidict.http.limits import SECONDS
 from replidict.http.problems import PROBLEMS
 from replidict.http.requests import LIMIT, MAX_LIMIT, MAX_TIMEOUT, TIMEOUT
 from replidict.http.server import KEEP_ALIVE_SECONDS
-from tests.docs.console import Shell, check, form, free_ports, steps_of
+from tests.docs.console import check, form, steps_of
 from tests.support.serving import ROOT
 
 pytestmark = pytest.mark.slow
@@ -32,15 +31,6 @@ PAGES = [
 def test_a_page_runs_as_it_stands(name: str, tmp_path: Path) -> None:
     """When a page's commands are run in order, in one shell and with real nodes, each prints what the page shows."""
     check(ROOT / name, tmp_path)
-
-
-def test_the_readme_can_be_pasted(tmp_path: Path) -> None:
-    """The README's commands for a cluster work when they are pasted at once, with no pause and no second try."""
-    section = (ROOT / "README.md").read_text().partition("## Run it as a service")[2]
-    script = "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.DOTALL | re.MULTILINE))
-    with closing(Shell(tmp_path, free_ports(script))) as bash:
-        assert bash.run(script).replace("\n", "") == "distributed" + "again"
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_every_command_is_documented() -> None:

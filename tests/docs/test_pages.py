@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import doctest
 import io
 import logging
@@ -9,7 +10,7 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import nullcontext, redirect_stdout
+from contextlib import ExitStack, nullcontext, redirect_stdout
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from tests.support.pages import python_blocks
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text()
 TREE = Path(os.environ.get("REPLIDICT_PAGES_OF", ROOT))
 PAGES = [TREE / "README.md", *sorted((TREE / "docs").glob("**/*.md"))]
 
@@ -82,36 +84,48 @@ def test_wrong_output_is_noticed() -> None:
 
 def test_python_blocks_are_found() -> None:
     """The pattern matches the blocks, so the other tests don't pass for lack of any."""
-    assert len(python_blocks((ROOT / "README.md").read_text())) == 2
+    assert len(python_blocks(README)) == 1
     assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
-def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
-    """When the README's program is started on three machines as described, each prints what all have written."""
-    page = (ROOT / "README.md").read_text()
-    [program] = programs(page)
-    commands = re.findall(r"^python node\.py (\S+) (\S+) (\S+) +# on", page, re.MULTILINE)
-    addresses = dict(zip(sorted(commands[0]), free_addresses(3), strict=True))
-    processes = []
-    try:
-        for command in commands:
-            machine = tmp_path / command[0].partition(":")[0]
-            machine.mkdir()
-            (machine / "node.py").write_text(program)
-            (machine / "secret").write_text("the same on all machines\n")
-            arguments = [sys.executable, "-u", "node.py", *(addresses[each] for each in command)]
-            with (machine / "printed").open("w") as printed:
-                processes.append(subprocess.Popen(arguments, cwd=machine, stdout=printed))
-        written = sorted(f"machine/{address} was here" for address in addresses.values())
-        outputs = list(tmp_path.glob("*/printed"))
-        wait_until(
-            lambda: all(sorted(printed.read_text().splitlines()) == written for printed in outputs),
-            "each machine has printed what all have written",
-        )
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
+def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of the three processes prints what all write. If one is killed, the others carry on, and it catches up."""
+    monkeypatch.chdir(tmp_path)
+    [program] = programs(README)
+    for address, free in zip(re.findall(r"localhost:\d+", program), free_addresses(3), strict=True):
+        program = program.replace(address, free)
+    Path("node.py").write_text(program)
+    numbers = re.findall(r"^python node\.py (\d)$", README, re.MULTILINE)
+
+    def start(number):
+        with Path(f"printed{number}").open("w") as printed:
+            process = processes.enter_context(
+                subprocess.Popen([sys.executable, "-u", "node.py", number], stdout=printed)
+            )
+        processes.callback(process.kill)
+        return process
+
+    def dicts_of(number):
+        return [
+            ast.literal_eval(line)
+            for line in re.findall(r"^\{.*\}$", Path(f"printed{number}").read_text(), re.MULTILINE)
+        ]
+
+    def has_all(number):
+        return {0, 1, 2} in map(set, dicts_of(number))
+
+    with ExitStack() as processes:
+        first, *_ = [start(number) for number in numbers]
+        wait_until(lambda: all(map(has_all, numbers)), "each has printed what all have written")
+        first.kill()
+        first.wait()
+        printed_before = len(dicts_of(1))
+        wait_until(lambda: len(dicts_of(1)) >= printed_before + 2, "the others have written again")
+        last_seen = dicts_of(0)[-1][1]
+        start("0")
+        wait_until(lambda: has_all(0), "the first has printed again")
+        assert dicts_of(0)[0][1] != last_seen
+    run_examples(README, "README.md")
 
 
 def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path) -> None:
@@ -126,16 +140,16 @@ def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path)
     assert process.returncode == 0
 
 
-def test_readme_starts_with_the_two_commands() -> None:
-    """The first commands in the README install the project, demonstrate it, measure it and test it."""
-    install, others, *_ = re.findall(r"^```sh\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-    assert "pip install" in install
-    assert others.splitlines() == ["make demo", "make bench", "make test"]
+def test_the_first_screen_of_the_readme_has_what_people_come_for() -> None:
+    """Its first 70 lines have the commands to install, run, measure and test, and a replicated program."""
+    first_screen = "\n".join(README.splitlines()[:70])
+    wanted = ["pip install", "make demo", "make bench", "make test", "peers=", "linearizable=True", "python node.py 2"]
+    assert [each for each in wanted if each not in first_screen] == []
 
 
 def test_readme_is_short() -> None:
-    """The README has fewer than 200 lines. Everything else has its own page."""
-    assert len((ROOT / "README.md").read_text().splitlines()) < 200
+    """The README has at most 1,200 words. Everything else has its own page."""
+    assert len(README.split()) <= 1200
 
 
 def test_every_error_is_explained() -> None:

@@ -91,10 +91,10 @@ def test_every_page_is_in_the_navigation() -> None:
     assert [page for page in pages if not re.search(rf"[ :]{re.escape(page)}$", navigation, re.MULTILINE)] == []
 
 
-def test_the_site_has_the_guarantees_of_the_readme() -> None:
-    """They are written once, and the site includes all of them."""
+def test_the_readme_has_a_line_for_each_guarantee() -> None:
+    """The README and the page of guarantees name the same ones."""
     names = re.compile(r"^\d+\. \*\*(.+?)\*\*", re.MULTILINE)
-    shown = names.findall(on_page_markdown((DOCS / "guarantees.md").read_text()))
+    shown = names.findall((DOCS / "guarantees.md").read_text())
     assert "Durable." in shown
     assert shown == names.findall((ROOT / "README.md").read_text())
 

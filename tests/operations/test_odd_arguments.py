@@ -16,7 +16,7 @@ from replidict import Lock, ReplicatedDict, Semaphore
 from replidict.copy.proposals import Write
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
-from tests.support.clusters import KINDS, QUICK, Dict, alone, wait_until
+from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, alone, wait_until
 
 
 class Name(StrEnum):
@@ -42,7 +42,7 @@ ODD: tuple[Any, ...] = (
 )
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=KINDS_BY_SPEED)
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 

@@ -50,6 +50,12 @@ def credentials() -> dict[str, Any]:
 KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
 """How a dict reaches its node, and what it copies."""
 
+KINDS_BY_SPEED = [
+    kind if kind in ("own", "connected-part") else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS
+]
+"""The parameters of a fixture whose tests expect the same of every kind of dict. `make test` runs the two that have
+least in common, and `make test-slow` the others. Tests of what can differ, such as closing, use `KINDS`."""
+
 HALF_OF_THE_KEYS = list("acegikmoqsuwy")
 """The prefixes of a partial copy, so that most tests use both keys that are copied and keys that are not."""
 
