@@ -40,7 +40,7 @@ from replidict.storage.database import check_format
 from replidict.storage.directory import DIVERGED, SUPERSEDED, check_sqlite, read_note
 from replidict.storage.log import LAST_ENTRY, log_rows
 from replidict.storage.offline import Finding, find_damage, readable
-from replidict.storage.state_table import load_state
+from replidict.storage.state.state_table import load_state
 
 logger = Logger(__name__)
 

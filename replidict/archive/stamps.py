@@ -88,7 +88,7 @@ class Stamper:
         if previous <= now < self._second + 1 and term == self._term:
             return command
         # The file's level rises before the state's. A new cluster's rises only after its first write.
-        if self._store.format.level < LEVEL and self._store.pins.met_older:
+        if self._store.file.format.level < LEVEL and self._store.member.pins.met_older:
             return command
         cluster_ms = self._cluster_ms()
         unadjusted = 0.0

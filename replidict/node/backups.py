@@ -123,14 +123,14 @@ class Backups:
         because the node has just done that."""
         try:
             look_up = self._look_up_for(temporary, snapshot.nothing)
-            snapshot.copy(self._node.store.uri, temporary, self._origin(), look_up=look_up)
+            snapshot.copy(self._node.store.file.uri, temporary, self._origin(), look_up=look_up)
             sync(temporary)
             return snapshot.describe(temporary)
         except (StorageError, schema.Damage, *FAILURES) as error:
             raise not_made(target, error) from error
 
     def _origin(self) -> schema.Origin:
-        identity = self._node.store.identity
+        identity = self._node.store.member.identity
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         return schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
 
@@ -169,7 +169,7 @@ class Backups:
 
         def update() -> None:
             if node.read_only is None:
-                node.store.check_files()
+                node.store.file.check_files()
                 node.store.write_changes()
 
         try:
@@ -182,11 +182,11 @@ class Backups:
         """Yield a URI from which the node's state can be read (rule 5)."""
         store = self._node.store
         if not self.files_lost:
-            yield store.uri
+            yield store.file.uri
             return
         copy = temporary.with_name(f"{temporary.name}.source")
         try:
-            yield self._node.call_and_wait(partial(store.copy_to, copy))
+            yield self._node.call_and_wait(partial(store.file.copy_to, copy))
         finally:
             remove(copy)
 
@@ -197,7 +197,7 @@ class Backups:
         on_own_disk = not self.files_lost and directory.stat().st_dev == self._directory.stat().st_dev
         synced = 0
         if on_own_disk:
-            with self.reading(), closing(sqlite3.connect(self._node.store.uri, uri=True)) as db:
+            with self.reading(), closing(sqlite3.connect(self._node.store.file.uri, uri=True)) as db:
                 _check_room(directory, used_bytes(db))
 
         def look_up() -> None:
@@ -239,7 +239,7 @@ class Backups:
         store = self._node.store
         try:
             with self.reading():
-                snapshot.check_source(store.uri)
+                snapshot.check_source(store.file.uri)
         except StorageError as error:
             self.check_open()
             self._node.call(partial(raise_copy, error))
@@ -309,7 +309,7 @@ class Automatic(HelperThread):
         self._home = directory
         self._directory = directory / SNAPSHOTS
         self._retain = retain
-        self._ids = node_ids(store.identity, store.recovered)
+        self._ids = node_ids(store.member.identity, store.member.recovered)
         self._not_before = -inf
         self._no_extra_before = -inf
         self._complained = False

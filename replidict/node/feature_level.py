@@ -128,7 +128,7 @@ class FeatureLevel:
     @property
     def _levels_ahead(self) -> range:
         """The levels that this node can still hold, because no entry in its log raises the level that far."""
-        return range(max(self._engine.store.format.level, OLDEST.level) + 1, self.release.level + 1)
+        return range(max(self._engine.store.file.format.level, OLDEST.level) + 1, self.release.level + 1)
 
     def _begin_wait(self, above: int) -> None:
         """Hold the levels above this one for `PROGRAMS_WAIT` seconds from now on (rule 6)."""
@@ -159,7 +159,7 @@ class FeatureLevel:
 
     def too_old(self, address: str, release: Release) -> str | None:
         """Return why a node of this release can't be a member, or None if it can."""
-        required = max(self.current, self._engine.store.format.level, OLDEST.level)
+        required = max(self.current, self._engine.store.file.format.level, OLDEST.level)
         if release.level >= required:
             return None
         return (
@@ -170,8 +170,8 @@ class FeatureLevel:
     def step(self) -> None:
         """Disconnect nodes whose release is too old, and raise the level if all members are ready."""
         engine = self._engine
-        if self.marked != engine.store.format.level:
-            self.marked = engine.store.format.level
+        if self.marked != engine.store.file.format.level:
+            self.marked = engine.store.file.format.level
             self._warn_if_above_limit()
         self._disconnect_older()  # in every step, because a node with an older release may have connected
         if engine.state.term != self._term:
@@ -278,7 +278,8 @@ class FeatureLevel:
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
             # A node id is random, and a wiped node gets a new one. So it can serve as the identity of the cluster.
-            identity = engine.store.identity.node_id if level >= CONNECT_LEVEL and not self._has_identity() else ""
+            needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
+            identity = engine.store.member.identity.node_id if needs_identity else ""
             engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
 
     def _has_identity(self) -> bool:
@@ -292,7 +293,7 @@ class FeatureLevel:
 
     def _may_cut_off_programs(self) -> bool:
         """Whether a member may still serve programs that can't read the level of `OLDEST` (rule 9)."""
-        if self._engine.store.format.level != OLDEST.level - 1:
+        if self._engine.store.file.format.level != OLDEST.level - 1:
             return False
         is_unsure = not all(peer.report for peer in self._engine.peers.values())
         return bool(self._holds(OLDEST.level)) or (is_unsure and self._has_changed_within(LEVEL_WAIT_TIMEOUTS / 2))
@@ -307,9 +308,9 @@ class FeatureLevel:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
         engine = self._engine
         leader = engine.state.leading_peer
-        is_up_to_older = leader is not None and _known(leader).level == needed > engine.store.format.level
+        is_up_to_older = leader is not None and _known(leader).level == needed > engine.store.file.format.level
         is_certain = needed <= OLDEST.level and not is_up_to_older and not self._holds(needed)  # rule 9
-        if is_certain or not engine.store.identity.cluster_id:
+        if is_certain or not engine.store.member.identity.cluster_id:
             return None  # the write only has to wait for a leader
         may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
         return None if may_rise and not self._blocker(needed) else self.why_not(needed)
@@ -321,7 +322,7 @@ class FeatureLevel:
     def obstacle(self, needed: int) -> str:
         """Return why the cluster has not reached this level, and what to do about it. Thread-safe."""
         absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
-        if not self._engine.store.identity.cluster_id:
+        if not self._engine.store.member.identity.cluster_id:
             return "this node is not a member of a cluster yet: see its log"
         if blocker := self._blocker(needed):
             return blocker

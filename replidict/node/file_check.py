@@ -63,13 +63,14 @@ class FileCheck:
     def run(self) -> None:
         """Check the database, and the history if that is due."""
         with suppress(ReplidictError, MemoryError):  # the node has stopped, or the next pass tries again
-            if not self._node.store.space.nearly_full:  # a reader delays checkpoints, so the write-ahead log may grow
+            # A reader delays checkpoints, so the write-ahead log may grow.
+            if not self._node.store.file.space.nearly_full:
                 self._check_database()
             if clock() >= self._history_due:
                 self._check_history()
 
     def _check_database(self) -> None:
-        uri = self._node.store.uri
+        uri = self._node.store.file.uri
         try:
             with self._backups.reading(), refusing(path_of(uri)), closing(sqlite3.connect(uri, uri=True)) as db:
                 db.set_progress_handler(lambda: self._backups.has_stopped, SQLITE_STEPS)
@@ -81,7 +82,7 @@ class FileCheck:
 
     def _stop_node(self, error: StorageError) -> None:
         with suppress(FilesLostError):  # another file has taken the database's place, which the node reports itself
-            self._node.store.check_files()
+            self._node.store.file.check_files()
             raise_copy(error)
 
     def _check_history(self) -> None:

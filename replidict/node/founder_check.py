@@ -72,7 +72,7 @@ class FounderCheck:
 
     def _is_needless(self) -> bool:
         engine = self._engine
-        return engine.elections.led_at is not None or not engine.store.is_empty_founder
+        return engine.elections.led_at is not None or not engine.store.member.is_empty_founder
 
     def _end(self) -> None:
         self.is_over = True
@@ -137,7 +137,7 @@ class FounderCheck:
             self._set_taken(self.taken - {address})
 
     def _is_foreign(self, status: Status) -> bool:
-        return status.cluster_id != self._engine.store.identity.cluster_id
+        return status.cluster_id != self._engine.store.member.identity.cluster_id
 
     def _note(self, address: str, *, stranger: str = "", failure: str = "") -> None:
         self.strangers = {**self.strangers, address: stranger}

@@ -74,7 +74,8 @@ class LocalHistory:
         self._directory = directory
         self._is_on = options.snapshot_retain > 0
         self._due_entries = min(options.log_retain // 2 + 1, SEGMENT_ENTRIES)
-        self._folder = Folder(directory / HISTORY / node_ids(self._store.identity, self._store.recovered)[-1])
+        member = self._store.member
+        self._folder = Folder(directory / HISTORY / node_ids(member.identity, member.recovered)[-1])
         self._segments: deque[tuple[SegmentFile, int]] = deque()  # each with its size; any thread may drop some
         self._writer = Workers(f"{OWN_THREADS}history", 1)
         self._mark: CommitMark | None = None
@@ -91,7 +92,7 @@ class LocalHistory:
         except OSError as error:
             self._complain(describe_error(error))
         self._store.kept_after[_KEEPER] = self._written
-        self._store.space.give_way = self._give_way
+        self._store.file.space.give_way = self._give_way
         automatic.on_pruned = self._drop_before_snapshots
 
     def _load(self) -> None:
@@ -110,7 +111,7 @@ class LocalHistory:
                 self._written = max(self._written, file.last)
         self._mark = CommitMark(folder.path / COMMITTED)
         self._node.engine.before_applying = self._mark.note
-        if store.recovered is not None and store.recovered.last_index == store.log.last_index:
+        if store.member.recovered is not None and store.member.recovered.last_index == store.log.last_index:
             # The node is about to delete its log, and to skip revisions. Leaving out the last entry makes that a gap.
             self._write_now(store.log.last_index - 1)
 

@@ -60,7 +60,7 @@ def _difference(engine: Engine, given: Sequence[str]) -> str:
         if {members.named(address) for address in given} == members.all:
             return ""
         return f". They differ from peers= ({', '.join(given)}), which changes them only before the first election"
-    if not engine.store.has_promised_nothing:
+    if not engine.store.member.has_promised_nothing:
         return ""
     return (
         ". They come from the peers= of an earlier start. To change them, give another peers=, or join=. To run this "

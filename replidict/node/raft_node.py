@@ -115,7 +115,7 @@ class RaftNode(DictCopy, EngineListener):
         may use. Without it, the dict has no default limit.
         """
         if memory is not None:
-            arguments["options"] = fitted(arguments["options"], memory, store.identity.address)
+            arguments["options"] = fitted(arguments["options"], memory, store.member.identity.address)
             store.log.most_memory = min(store.log.most_memory, int(memory * LOG_SHARE))
         self.store = store
         options = arguments["options"]
@@ -172,13 +172,13 @@ class RaftNode(DictCopy, EngineListener):
         """The addresses of `peers=`, and this node's own. They only serve to explain errors."""
         self.newcomer: Newcomer | None = None
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
-        if store.promises is not None:
+        if store.member.promises is not None:
             self.newcomer = Newcomer(
-                store.identity,
-                store.promises,
+                store.member.identity,
+                store.member.promises,
                 voter=arguments.get("voter", True),
                 voter_count=arguments.get("voter_count") or 1,
-                save=store.save_promises,
+                save=store.member.save_promises,
                 enter=self._enter,
                 new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
                 place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
@@ -193,7 +193,7 @@ class RaftNode(DictCopy, EngineListener):
         own = self.engine.address
         members = beginning.members
         known = named_among([*members.voters, *members.learners], own)
-        self.store.enter(Identity(beginning.cluster_id, beginning.node_id, known), members)
+        self.store.member.enter(Identity(beginning.cluster_id, beginning.node_id, known), members)
         if known != own:
             raise StorageError(f"{own} has joined a cluster that spells its address {known}: open it again to use that")
         self._last_run.note_cluster(beginning.cluster_id)
@@ -343,7 +343,7 @@ class RaftNode(DictCopy, EngineListener):
                 self.step()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
-        if engine.state.last_applied >= max(self.store.joined_at, 1):
+        if engine.state.last_applied >= max(self.store.member.joined_at, 1):
             self.loaded_at = 0
         if engine.state.members.voters == {engine.state.address}:
             self.confirmed_at = engine.state.last_applied
@@ -396,7 +396,7 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def lacks_data(self) -> bool:
         """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
-        return self.loaded_at is None and (self._discovers or self.store.joined_at > 0)
+        return self.loaded_at is None and (self._discovers or self.store.member.joined_at > 0)
 
     @property
     @override
@@ -407,7 +407,7 @@ class RaftNode(DictCopy, EngineListener):
     def is_founder_alone(self) -> bool:
         """Whether this node's cluster has never had another member."""
         members = self.engine.state.members
-        return is_founder_alone(self.engine.state.address, members.index, members.all, self.store.recovered)
+        return is_founder_alone(self.engine.state.address, members.index, members.all, self.store.member.recovered)
 
     def _is_as_new(self) -> bool:
         """Whether this copy includes everything that readers may have seen before this node was started."""
@@ -424,7 +424,7 @@ class RaftNode(DictCopy, EngineListener):
         A new leader's commit index may be too low, so the copy must also include an entry of its term."""
         state = self.engine.state
         told = self.engine.follower.leader_commit
-        if 0 < self.store.joined_at <= state.last_applied or self.reads.ready:
+        if 0 < self.store.member.joined_at <= state.last_applied or self.reads.ready:
             return True
         return state.log.term_at(state.last_applied) == state.term > 0 and (
             state.is_leader or state.last_applied >= told
@@ -446,7 +446,8 @@ class RaftNode(DictCopy, EngineListener):
             or self.leases.changed
             or self.locks.dropped
             or self._has_snapshot
-            or self.feature_level.marked != self.store.format.level  # disconnect older nodes before anything is sent
+            # Older nodes must be disconnected before anything is sent.
+            or self.feature_level.marked != self.store.file.format.level
             or engine.clock() >= self._full_step_due
         )
         self.step_end.stepping = get_ident()
@@ -499,7 +500,7 @@ class RaftNode(DictCopy, EngineListener):
         """After a full step, advance the background work, and work out when the next timer is due."""
         engine = self.engine
         self._has_snapshot = engine.snapshots.under_way
-        self.store.note_applied(engine.state.last_applied, self.machine.term_ids.at(engine.state.last_applied))
+        self.store.file.note_applied(engine.state.last_applied, self.machine.term_ids.at(engine.state.last_applied))
         self._update_member_file()
         if self.last_repair.is_loading:
             self.last_repair.follow(self.loaded_at is not None)
@@ -590,7 +591,7 @@ class RaftNode(DictCopy, EngineListener):
         self.proposals.refuse(failure)
         self.leases.abandon(OF_PARENT)
         self.locks.abandon(OF_PARENT)
-        self.store.abandon()
+        self.store.file.abandon()
         self.fail_calls(failure)
 
     @override
@@ -599,7 +600,7 @@ class RaftNode(DictCopy, EngineListener):
         self.fail_calls(failure)
         self._refuse_calls(failure)
         if isinstance(failure, StorageError):
-            self.store.fail(failure)
+            self.store.file.fail(failure)
         with ExitStack() as ends:  # these run in reverse order, even if one of them raises
             ends.callback(self.store.close)
             ends.callback(self.scrubber.close)
@@ -634,7 +635,7 @@ class RaftNode(DictCopy, EngineListener):
         store = self.store
         role: Any = engine.state.role.value
         members = engine.state.members
-        if engine.state.address in members.learners or members.has_forgotten(store.identity.node_id):
+        if engine.state.address in members.learners or members.has_forgotten(store.member.identity.node_id):
             role = "learner"
         stopped = self.failure is not None
         if stopped:
@@ -654,8 +655,8 @@ class RaftNode(DictCopy, EngineListener):
         zones = engine.autopilot.zones()
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
-            node_id=store.identity.node_id,
-            cluster_id=store.identity.cluster_id,
+            node_id=store.member.identity.node_id,
+            cluster_id=store.member.identity.cluster_id,
             role=role,
             is_leader=engine.state.is_leader and not stopped,
             leader=shown(engine.state.leader),
@@ -683,7 +684,7 @@ class RaftNode(DictCopy, EngineListener):
             scrub_passes=self.scrubber.passes,
             scrub_bytes=self.scrubber.bytes,
             scrub_age=None if scrubbed is None else now - scrubbed,
-            room_bytes=store.space.room,
+            room_bytes=store.file.space.room,
             entries_deleted=store.log.deleted_entries,
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,

@@ -41,7 +41,7 @@ class NodeOrigin(UploadOrigin):
     def facts(self) -> NodeFacts:
         node = self._node
         machine = self._node.machine
-        return NodeFacts(node.origin, node.store.identity.cluster_id, machine.applied_index, machine.revision)
+        return NodeFacts(node.origin, node.store.member.identity.cluster_id, machine.applied_index, machine.revision)
 
     @override
     def replays_from_start(self) -> bool:
@@ -50,7 +50,7 @@ class NodeOrigin(UploadOrigin):
 
     @override
     def recovered_up_to(self) -> float:
-        recovered = self._node.store.recovered
+        recovered = self._node.store.member.recovered
         return inf if recovered is None else recovered.last_index - 2  # `recover` appends two entries
 
     @override

@@ -62,7 +62,7 @@ class Addresses:
         state = self._state
         before = self._state.address_of(peer.address)
         if state.shown().get(peer.address) != address:
-            state.store.set_address(node_id, address)
+            state.store.member.set_address(node_id, address)
         if before != address:
             logger.info("%s: the member that was at %s is at %s now", state.own_address, before, address)
 
@@ -70,10 +70,10 @@ class Addresses:
         """Learn from a peer where the other members are, and what they have acknowledged."""
         state = self._state
         for node_id, acknowledged in report.acknowledged.items():
-            known = state.store.pins.acknowledged.get(node_id)
+            known = state.store.member.pins.acknowledged.get(node_id)
             if state.configurations.name_of(node_id) and (known is None or known.index < acknowledged.index):
-                state.store.set_acknowledged(node_id, acknowledged)
-                if node_id not in state.store.pins.addresses:
+                state.store.member.set_acknowledged(node_id, acknowledged)
+                if node_id not in state.store.member.pins.addresses:
                     self.found(node_id, acknowledged.address)
         for link in report.links.values():
             if link.address:
@@ -97,13 +97,13 @@ class Addresses:
         if state.members.autopilot is None or not peer.connected:
             return
         self.tick()
-        known = state.store.pins.acknowledged.get(node_id)
+        known = state.store.member.pins.acknowledged.get(node_id)
         if peer.stored and (known is None or known.index <= peer.stored):
-            state.store.set_acknowledged(node_id, Acknowledged(peer.stored, state.address_of(peer.address)))
+            state.store.member.set_acknowledged(node_id, Acknowledged(peer.stored, state.address_of(peer.address)))
 
     def refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why the node with this id, whose log ends at `last_index`, is refused at this address, or None."""
-        known = self._state.store.pins.acknowledged.get(node_id)
+        known = self._state.store.member.pins.acknowledged.get(node_id)
         if known is None or known.address == address or known.index <= last_index:
             return None
         return f"at {known.address} it had stored the log up to entry {known.index}, and now that ends at {last_index}"

@@ -32,7 +32,7 @@ def stop_diverged(state: RaftState, finding: str) -> NoReturn:
         f"cluster's. To bring this node back, remove {address} from the cluster, then start it with a new directory "
         "and join="
     )
-    raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")
+    raise StorageError(f"{state.store.file.name}: {text}{leave_note(state.directory, text)}")
 
 
 def check_conflict(state: RaftState, index: int) -> None:

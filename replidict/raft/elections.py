@@ -98,7 +98,7 @@ class Elections:
         if term != state.term or voted_for is not None:
             state.term = term
             state.voted_for = voted_for
-            state.store.set_vote(term, voted_for)
+            state.store.member.set_vote(term, voted_for)
         state.role = role
         state.leader = leader
         if (role, term, leader) != before:
@@ -122,8 +122,8 @@ class Elections:
         state = self._state
         if state.role is LEADER and term == state.term:
             raise StorageError(
-                f"{state.store.name}: {state.address_of(peer.address)} leads term {term}, and so does this node: one "
-                "of the two has lost its vote; this node stops"
+                f"{state.store.file.name}: {state.address_of(peer.address)} leads term {term}, and so does this "
+                "node: one of the two has lost its vote; this node stops"
             )
         if state.term != term or state.leader != peer.address or state.role is not Role.FOLLOWER:
             self.step_down(term, peer.address)
@@ -335,14 +335,15 @@ class KeepAlive:
         self.busy_since = min(self.busy_since, now)
         if now - self.busy_since >= state.options.election_timeout / 2:
             self._elections.on_busy()
-        if now < self._due or state.store.term_pending:  # no message may carry a term that is not on disk
+        if now < self._due or state.store.member.pending:  # no message may carry a term that is not on disk
             return
         self._due = now + state.options.heartbeat / 2
         if state.is_leader:
             for peer in list(state.peers.values()):
                 self._outbox.send(peer, ConfirmLeader(state.term, round=0))
         elif (leader := state.leading_peer) is not None:
-            full = state.store.space.room is not None and state.store.space.room <= 0  # `has_room` might use the disk
+            room = state.store.file.space.room  # `has_room` might use the disk
+            full = room is not None and room <= 0
             self._outbox.send(
                 leader,
                 AppendReply(
@@ -464,9 +465,9 @@ class Superseded:
         """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
         state = self._state
         address = state.configurations.name_of(notice.node_id) or state.members.named(notice.address)
-        known = state.members.node_ids.get(address) or state.store.pins.node_ids.get(address)
+        known = state.members.node_ids.get(address) or state.store.member.pins.node_ids.get(address)
         is_member = address in state.members.all and known in (None, notice.node_id)
-        of_this = notice.cluster_id == state.store.identity.cluster_id
+        of_this = notice.cluster_id == state.store.member.identity.cluster_id
         if not of_this or not (is_member or notice.index > state.members.index):
             raise ReplidictError(
                 f"{notice.founder} says that it was the node {notice.node_id} at {notice.address} of the cluster "

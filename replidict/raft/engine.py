@@ -275,8 +275,8 @@ class Engine:
         if changes.system_rows:
             self.listener.on_changes(changes)
         if (members := state.configurations.applied(index)) is not None:
-            if members.index > self.store.members.index:
-                self.store.set_members(members.stored())
+            if members.index > self.store.member.members.index:
+                self.store.member.set_members(members.stored())
             self.needs_full_step = True
             self._settle_membership(members)
 
@@ -288,7 +288,7 @@ class Engine:
         index = store.applied.index
         state.last_applied = index
         state.commit_index = max(state.commit_index, index)
-        state.configurations = Configurations(MemberSet.of(store.members.index, store.members))
+        state.configurations = Configurations(MemberSet.of(store.member.members.index, store.member.members))
         self.listener.on_snapshot_installed()
         self._settle_membership(state.members)
 
@@ -427,7 +427,7 @@ class Engine:
 
     def enter(self) -> None:
         """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
-        members = self.store.members
+        members = self.store.member.members
         self.state.configurations = Configurations(MemberSet.of(members.index, members))
         self.autopilot.logged = self.state.members
         self.replicated_log.follow_configuration()
@@ -446,7 +446,7 @@ class Engine:
             readers=members.readers,
             election_timeout=state.options.election_timeout,
             autopilot=members.autopilot,
-            node_id=self.store.identity.node_id,
+            node_id=self.store.member.identity.node_id,
             voter_count=self.autopilot.voter_count,
             voter=self.autopilot.voter,
             zone=self.autopilot.zone,
@@ -489,7 +489,7 @@ class Engine:
         if self.state.configurations.adopt(members, self.state.commit_index):
             if not in_log and self.state.role is not Role.FOLLOWER:
                 self.elections.step_down(self.state.term)  # votes counted so far belong to the old configuration
-            self.store.set_members(members.stored())
+            self.store.member.set_members(members.stored())
             self._settle_membership(members)
 
     def _settle_membership(self, committed: MemberSet) -> None:
@@ -498,7 +498,7 @@ class Engine:
         self._announce_members()
         self.replicated_log.follow_configuration()
         self.autopilot.on_committed(committed)
-        if committed.stored().excludes(self.store.identity):
+        if committed.stored().excludes(self.store.member.identity):
             self.outbox.commit_and_send()
             raise removed(self.address)
 
@@ -509,7 +509,7 @@ class Engine:
             if self.state.members.autopilot is not None:
                 return f"another node than that member answers at {self.address_of(address)}"
             return schema.another_node(address, known, node_id)
-        refused = None if known is not None else self.store.pin(address, node_id)
+        refused = None if known is not None else self.store.member.pin(address, node_id)
         if refused is None and (peer := self.peers.get(address)) is not None:
             peer.node_id = node_id
         return refused
@@ -537,7 +537,7 @@ class Engine:
             )
             # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
             # member connects to it to report the conflict again.
-            raise StorageError(f"{self.store.name}: {text}{leave_note(self.state.directory, text)}")
+            raise StorageError(f"{self.store.file.name}: {text}{leave_note(self.state.directory, text)}")
         if members.index == 0 and not self.log.last_index:
             self.refused_by = witness
             self.elections.abstain(until=inf)

@@ -128,10 +128,10 @@ class InstallSnapshot:
         self._drop_current()
         store = self._state.store
         store.wanted_after[SNAPSHOT] = store.applied.index
-        store.measure(store.used_bytes() // 2)  # the history gives way
+        store.measure(store.file.used_bytes() // 2)  # the history gives way
         target = self._directory / OUTGOING
         self._began = self._state.clock()
-        self._making = self._background.submit(partial(snapshot.create, checked=self._suspect), store.uri, target)
+        self._making = self._background.submit(partial(snapshot.create, checked=self._suspect), store.file.uri, target)
 
     @property
     def under_way(self) -> bool:

@@ -67,7 +67,7 @@ class Links:
             },
             refused={peer.address: peer.refused for peer in peers if peer.refused},
             level_holds=self.level_holds,
-            acknowledged=state.store.pins.acknowledged,
+            acknowledged=state.store.member.pins.acknowledged,
             closing={peer.address: peer.process.process_id for peer in peers if peer.closing},
             max_dict_bytes=state.options.max_dict_bytes or 0,
         )

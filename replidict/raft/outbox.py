@@ -230,7 +230,7 @@ class ReplicatedLog:
         """Update this node's name, its peers and their connections to match the configurations."""
         state = self._state
         configurations = self._state.configurations
-        state.address = configurations.own_name(state.store.identity.node_id) or state.address
+        state.address = configurations.own_name(state.store.member.identity.node_id) or state.address
         wanted = configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):
             another = peer.node_id is not None and (

@@ -145,7 +145,7 @@ class ReadIndex:
         if message.round:  # round 0 only announces the leader
             self.served += 1
         reply = LeaderConfirmed(state.term, message.round)
-        if state.store.term_pending:
+        if state.store.member.pending:
             self._outbox.send_after_commit(peer, reply)  # the term must be on disk first
         else:
             self._outbox.send(peer, reply)

@@ -262,8 +262,8 @@ class Reconfiguration:
         """Append a configuration to the log, including all node ids that this node knows. Returns the index of the log
         entry."""
         state = self._state
-        identity = state.store.identity
-        known = {**state.store.pins.node_ids, state.address: identity.node_id, **wanted.node_ids}
+        identity = state.store.member.identity
+        known = {**state.store.member.pins.node_ids, state.address: identity.node_id, **wanted.node_ids}
         node_ids = {address: known[address] for address in sorted(wanted.all) if address in known}
         self._log.append(cmd.encode(replace(wanted, node_ids=node_ids).configuration()))
         return state.log.last_index
@@ -282,7 +282,7 @@ class Reconfiguration:
             return "never", f"{address} is the member {same}, spelled differently: use {same} everywhere"
         node_ids = dict(members.node_ids)
         if change.node_id is not None:
-            known = node_ids.get(address) or self._state.store.pins.node_ids.get(address)
+            known = node_ids.get(address) or self._state.store.member.pins.node_ids.get(address)
             has_other_disk = address in members.all and known not in (None, change.node_id)
             is_unknown_founder = address in members.voters and known is None
             if (has_other_disk or is_unknown_founder) and change.voter_count and members.autopilot is not None:
@@ -300,7 +300,7 @@ class Reconfiguration:
             node_ids[address] = change.node_id
         if address in members.voters and not change.voter:
             return "never", f"{address} is a voter: remove it first, then let it join with voter=False"
-        if address not in members.all and self._state.store.format.level >= MOVING_LEVEL:
+        if address not in members.all and self._state.store.file.format.level >= MOVING_LEVEL:
             if change.node_id is None and address in members.identities:  # an operator adds a forgotten member again
                 node_ids[address] = members.identities[address]
             members = members.freeing(address, node_ids.get(address))

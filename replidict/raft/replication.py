@@ -230,9 +230,9 @@ class Replication:
         if message.success:
             if message.match_index > state.log.last_index:
                 raise StorageError(
-                    f"{state.store.name}: {state.address_of(peer.address)} acknowledges entry {message.match_index}, "
-                    f"but this leader's log ends at {state.log.last_index}: one of the two has lost data; this node "
-                    "stops"
+                    f"{state.store.file.name}: {state.address_of(peer.address)} acknowledges entry "
+                    f"{message.match_index}, but this leader's log ends at {state.log.last_index}: one of the two has "
+                    "lost data; this node stops"
                 )
             peer.progress.acknowledged(message.match_index)
             peer.progress.probing = False

@@ -52,15 +52,15 @@ class RaftState:
         self.store = store
         self.log = store.log
         self.directory = directory
-        self.own_address = store.identity.address
+        self.own_address = store.member.identity.address
         self.options = options
         self.clock = clock
         self.rng = rng
         self.listener = listener
         self.log_throttle = LogThrottle(self.own_address)
         # Written by `Elections`. `leader` is a name, or None if the leader is unknown.
-        self.term = store.term
-        self.voted_for = store.voted_for
+        self.term = store.member.term
+        self.voted_for = store.member.voted_for
         self.role = Role.FOLLOWER
         self._committed_in = -1  # the last term known to have a committed entry
         self.leader: str | None = None
@@ -70,9 +70,10 @@ class RaftState:
         self.last_applied = store.applied.index
         # Written by `ReplicatedLog` and the engine.
         self.configurations = Configurations(
-            MemberSet.of(store.members.index, store.members), store.log.entries_from(store.applied.index + 1, 1 << 62)
+            MemberSet.of(store.member.members.index, store.member.members),
+            store.log.entries_from(store.applied.index + 1, 1 << 62),
         )
-        self.address = self.configurations.own_name(store.identity.node_id) or self.own_address
+        self.address = self.configurations.own_name(store.member.identity.node_id) or self.own_address
         """This node's name among the members. It differs from `own_address` if the node has moved."""
         self.peers: dict[str, Peer] = {}
         self.fitness: Fitness | None = None
@@ -92,14 +93,14 @@ class RaftState:
         if name == self.address:
             return self.own_address
         node_id = self.configurations.identity(name) or self.members.identities.get(name, "")
-        return self.store.pins.addresses.get(node_id) or without_id(name)
+        return self.store.member.pins.addresses.get(node_id) or without_id(name)
 
     def shown(self) -> dict[str, str]:
         """Return what people know each member by, including the forgotten ones: its address. If another member was
         seen at that address since, it is a placeholder. Thread-safe."""
         members = self.members
         peers = self.peers.copy()
-        moves = {node_id: number for number, node_id in enumerate(self.store.pins.addresses)}
+        moves = {node_id: number for number, node_id in enumerate(self.store.member.pins.addresses)}
 
         def claim(name: str) -> tuple[object, ...]:
             is_connected = name in peers and peers[name].connected

@@ -44,7 +44,7 @@ NODE_FILES = (
 """What a repair moves. The database goes first, because without its log and its mark it may look intact."""
 
 
-class MemberRecord(msgspec.Struct, frozen=True):
+class MemberFacts(msgspec.Struct, frozen=True):
     """The content of the file `member`."""
 
     cluster_id: str
@@ -61,7 +61,7 @@ class RepairRecord(msgspec.Struct, frozen=True):
 
     stage: Literal["asking", "moving", "joining", "admitted"]
     """Nothing is written while the node is still `asking` for a leader's approval."""
-    old: MemberRecord
+    old: MemberFacts
     new_id: str
     at: float
     """When the repair began, in seconds since the epoch."""
@@ -77,7 +77,7 @@ class RepairRecord(msgspec.Struct, frozen=True):
     """Whether the old node was allowed to get a vote, according to the leader."""
 
 
-Record = TypeVar("Record", MemberRecord, RepairRecord)
+Record = TypeVar("Record", MemberFacts, RepairRecord)
 
 
 def read_record(path: Path, kind: type[Record]) -> Record | None:
@@ -91,7 +91,7 @@ def read_record(path: Path, kind: type[Record]) -> Record | None:
     return msgspec.json.decode(data, type=kind) if checksum == b"%08x" % zlib.crc32(data) else None
 
 
-def write_record(path: Path, record: MemberRecord | RepairRecord) -> None:
+def write_record(path: Path, record: MemberFacts | RepairRecord) -> None:
     """Replace a file, and return once that is on disk. Raises `StorageError`."""
     data = msgspec.json.encode(record)
     write_atomically(path, f"{zlib.crc32(data):08x} {data.decode()}")

@@ -65,7 +65,7 @@ class RepairCoordinator:
     def answer(self, question: RepairQuestion) -> RepairVerdict:
         """Take the next step of a repair, and say how far it has come."""
         state = self._state
-        if question.cluster_id != state.store.identity.cluster_id:
+        if question.cluster_id != state.store.member.identity.cluster_id:
             return RepairVerdict("elsewhere", "it is not a member of this node's cluster")
         if not state.is_leader:
             leader = state.leader and state.address_of(state.leader)
@@ -80,7 +80,9 @@ class RepairCoordinator:
         if (why := self._obstacle(question, name)) is not None:
             return RepairVerdict("later", why)
         if not question.has_moved_files:
-            return RepairVerdict("approved", voter=self._may_vote(question.old_id), used_bytes=state.store.used_bytes())
+            return RepairVerdict(
+                "approved", voter=self._may_vote(question.old_id), used_bytes=state.store.file.used_bytes()
+            )
         if name is not None:
             return self._change(RemoveMember(name))
         return self._change(AddMember(question.address, question.voter, question.new_id, question.voter_count))
@@ -88,7 +90,7 @@ class RepairCoordinator:
     def _name_of(self, node_id: str) -> str | None:
         """Return the name of the member with this id, even if it was forgotten (rule 4)."""
         members = self._state.members
-        pins = self._state.store.pins.node_ids
+        pins = self._state.store.member.pins.node_ids
         known = {name: pins.get(name) for name in sorted(members.all)} | members.identities
         return next((name for name, each in known.items() if each == node_id), None)
 

@@ -6,7 +6,7 @@ from math import inf
 
 from replidict.errors import StorageError
 from replidict.raft.engine import Engine
-from replidict.repair.files import MEMBER, REPAIR, REPAIR_LEVEL, MemberRecord, RepairRecord, read_record, write_record
+from replidict.repair.files import MEMBER, REPAIR, REPAIR_LEVEL, MemberFacts, RepairRecord, read_record, write_record
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.atomic_files import remove
 from replidict.storage.lost_files import FilesLostError
@@ -33,18 +33,18 @@ class MemberFile:
         """Bring the file up to date. A failure is only logged, because a node must be able to run on a full disk."""
         engine = self._engine
         store = self._engine.store
-        seen = engine.machine.level, store.members.index, store.pins.addresses
+        seen = engine.machine.level, store.member.members.index, store.member.pins.addresses
         if seen == self._seen and engine.clock() < self._check_at:
             return
         self._seen = seen
         self._check_at = engine.clock() + CHECK_INTERVAL
-        me = store.identity
+        me = store.member.identity
         state = engine.state
         peers = sorted(map(state.address_of, state.committed_members.all - {state.address}))
-        record = MemberRecord(me.cluster_id, origin, me.node_id, me.address, peers)
+        record = MemberFacts(me.cluster_id, origin, me.node_id, me.address, peers)
         try:
-            store.check_files()
-            found = read_record(self._path, MemberRecord)
+            store.file.check_files()
+            found = read_record(self._path, MemberFacts)
             if found is not None and (found.node_id != me.node_id or not peers):
                 remove(self._path)
             if found != record and peers and engine.machine.level >= REPAIR_LEVEL:
@@ -63,14 +63,14 @@ class LastRepair:
         self._engine = engine
         path = engine.state.directory / REPAIR
         record = read_record(path, RepairRecord)
-        if record is not None and record.new_id != engine.store.identity.node_id:
+        if record is not None and record.new_id != engine.store.member.identity.node_id:
             record = None
         self.at = None if record is None else record.at
         """See `Status.repaired_at`."""
         self.old_id = "" if record is None else record.old.node_id
         """The id of the node that this one has replaced."""
-        is_member = engine.store.promises is None
-        self.is_loading = path.exists() and (not is_member or engine.state.commit_index < engine.store.joined_at)
+        is_member = engine.store.member.promises is None
+        self.is_loading = path.exists() and (not is_member or engine.state.commit_index < engine.store.member.joined_at)
         """Whether the node has yet to receive the dict. This doesn't depend on the record being intact."""
         self._log_at = -inf
 
@@ -90,5 +90,5 @@ class LastRepair:
         if (received := engine.snapshots.received) is not None:
             return f"has received {received[0]:,} of the dict's {received[1]:,} bytes"
         if engine.state.last_applied:
-            return f"has applied {engine.state.last_applied:,} of {engine.store.joined_at:,} log entries"
+            return f"has applied {engine.state.last_applied:,} of {engine.store.member.joined_at:,} log entries"
         return "is waiting for the leader to send the dict"

@@ -28,7 +28,7 @@ from replidict.repair.files import (
     NODE_FILES,
     REPAIR,
     REPAIR_LEVEL,
-    MemberRecord,
+    MemberFacts,
     RepairRecord,
     read_record,
     set_aside,
@@ -69,7 +69,7 @@ class Repair:
                 "it was already repaired less than a day ago. Its disk or memory is probably faulty: replace this "
                 "member with one on new hardware"
             )
-        old = read_record(directory / MEMBER, MemberRecord)
+        old = read_record(directory / MEMBER, MemberFacts)
         if old is None:
             raise RepairRefusedError(
                 f"the file `{MEMBER}` with its identity is missing or damaged. A node has that file only if its "

@@ -234,7 +234,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node = self._node
-        identity = self._node.store.identity
+        identity = self._node.store.member.identity
         process.release = release_of(message.level, message.release)
         process.program = printable(message.program)
         process.max_level = message.max_feature_level or LEVEL

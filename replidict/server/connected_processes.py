@@ -96,7 +96,7 @@ class _RemoteProcess(Subscriber):
 def cluster_identity(node: RaftNode) -> str:
     """Return a str that differs between any two clusters that have reached `CONNECT_LEVEL`. `restore` and `recover`
     change its first part, and founding a cluster again changes the second."""
-    return f"{node.store.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
+    return f"{node.store.member.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
 
 
 class ConnectedProcesses(CopyFeed[_RemoteProcess]):

@@ -161,7 +161,7 @@ class Discovery(HelperThread):
         if client.cluster_id != step.cluster_id:
             raise ReplidictError("another node has taken its address")
         joiner = Joiner(self._address, step.address, self._voter, self._security, self._timeout, self._voter_count)
-        return joiner.ask(client, self._node.store.identity.node_id, self._timeout)
+        return joiner.ask(client, self._node.store.member.identity.node_id, self._timeout)
 
     def _log_wait(self, newcomer: Newcomer, seconds: float) -> None:
         """Log what the node is waiting for. A short wait is normal, because the nodes don't start at the same time."""
@@ -183,7 +183,7 @@ class Discovery(HelperThread):
         if problem:
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
         connected = self._node.status().connected
-        own = self._node.store.identity.cluster_id
+        own = self._node.store.member.identity.cluster_id
         answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
         found = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
         self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
@@ -196,8 +196,8 @@ class Discovery(HelperThread):
         """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
         current members: all that this node knows may have moved, or have been replaced."""
         engine = self._node.engine
-        own = self._node.store.identity.cluster_id
-        if client.node_id == self._node.store.identity.node_id and client.node_address != self._address:
+        own = self._node.store.member.identity.cluster_id
+        if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
             # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
             return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
         if _is_other(client.cluster_id, self._node):
@@ -217,7 +217,7 @@ class Discovery(HelperThread):
     def _fetch_notices(self, client: Client) -> None:
         """Ask a node of another cluster whether it was recovered from this one. If so, go on asking until this node
         stops or has a leader, because each notice keeps it out of elections only for a while."""
-        own = self._node.store.identity.cluster_id
+        own = self._node.store.member.identity.cluster_id
         with suppress(ReplidictError):  # this node has stopped, or doesn't trust the founder
             while self._node.engine.state.leader is None:
                 notices = client.request(DiscoverRequest, address=self._address).notices
@@ -248,7 +248,7 @@ def why_call_failed(address: str, error: Exception) -> str:
 
 def _is_other(cluster_id: str, node: RaftNode) -> bool:
     """Whether this is the id of an unrelated cluster. `SupersedeNotifier` deals with those that the node recovered."""
-    return cluster_id not in ("", node.store.identity.cluster_id, *old_clusters(node.store.recovered))
+    return cluster_id not in ("", node.store.member.identity.cluster_id, *old_clusters(node.store.member.recovered))
 
 
 def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[str] = ()) -> None:
@@ -266,11 +266,11 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
         if node.read_only is not None:  # a promise would not survive a restart
             raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
-    me = node.store.identity
+    me = node.store.member.identity
     if request.cluster_id not in ("", me.cluster_id):  # even an old cluster: it names itself only if it stays
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
         node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
         _note_other_cluster(node, [printable(request.address)])
     report = NodeReport(me.node_id, me.address, me.cluster_id)
-    notices = [notice_of(node, old) for old in old_clusters(node.store.recovered).values()]
+    notices = [notice_of(node, old) for old in old_clusters(node.store.member.recovered).values()]
     return DiscoverAnswer(request.id, report, node.engine.members_are(), notices)

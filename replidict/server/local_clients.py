@@ -32,7 +32,8 @@ class LocalClients:
         if self._transport is None:
             self._transport = self._new_transport()
             self._serve(self._transport.clients)
-        self._transport.enter(self._node.store.identity.cluster_id)  # the node may have become a member meanwhile
+        # The node may have become a member meanwhile.
+        self._transport.enter(self._node.store.member.identity.cluster_id)
         self._transport.accept(sock, "this machine")
         if self._step not in self._node.after_step:
             self._node.after_step += (self._step,)
@@ -40,7 +41,7 @@ class LocalClients:
     def _new_transport(self) -> TcpTransport:
         """Return a transport that has neither a port nor peers."""
         engine = self._node.engine
-        identity = self._node.store.identity
+        identity = self._node.store.member.identity
         transport = TcpTransport(
             engine,
             Node(identity.address),

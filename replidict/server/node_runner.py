@@ -202,7 +202,7 @@ class NodeRunner(ThreadRunner):
                 self._helpers.append(self._archiving)
                 guard = FoundingGuard(place_at(settings.archive), advice)
             if security is not None:
-                self._helpers += supersede_notifiers(self.node, security, self.node.store.recovered)
+                self._helpers += supersede_notifiers(self.node, security, self.node.store.member.recovered)
                 if source is not None:
                     discovery = Discovery(self.node, security, source, settings.voter, settings.voter_count, guard)
                     self._helpers.append(discovery)
@@ -237,13 +237,13 @@ class NodeRunner(ThreadRunner):
         self.directory.lock.check()
         self._path_listener.listen()
         if self.node.read_only is None:
-            self.node.store.check_files()
+            self.node.store.file.check_files()
 
     def _check_for_newcomer(self) -> None:
         """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
         is about to exit, so it lets the newcomer in."""
         if self._node_process is None or self._node_process.users():
-            self.node.store.check_files()
+            self.node.store.file.check_files()
 
     def _load_node(
         self, settings: NodeSettings, security: Security | None, join: Joiner | None, codec: Codec, shared: bool
@@ -278,7 +278,7 @@ class NodeRunner(ThreadRunner):
                 serves_programs=serves_programs,
             )
             self.copy = self.node
-            self.address = store.identity.address
+            self.address = store.member.identity.address
             self.path = directory.path
             self._check_founders(settings.founders)
             if self.address == NO_NETWORK and not settings.provisional:
@@ -334,24 +334,24 @@ class NodeRunner(ThreadRunner):
             take_correction(store, address, settings.founders)
         elif not joined:
             joined = join_instead(store, settings.listen, join)
-        members = {without_id(name) for name in (*store.members.voters, *store.members.learners)}
-        own = store.identity.address
+        members = {without_id(name) for name in (*store.member.members.voters, *store.member.members.learners)}
+        own = store.member.identity.address
         has_moved = named_among([own], address) != own
         if has_moved and (settings.discover is None or NO_NETWORK in (own, address)):
             raise another_address(directory.path, own, address, members == {own})
-        if store.promises is not None and settings.discover is None:
+        if store.member.promises is not None and settings.discover is None:
             raise ValueError(
                 f"{directory.path} is that of a node with discover= that is not a member yet, and other nodes may "
                 "count on its promises: give discover= again, or give this node an empty directory"
             )
-        if store.members.excludes(store.identity):
+        if store.member.members.excludes(store.member.identity):
             raise removed(own)
         if has_moved and security is not None:
             _move(store, directory.path, settings, security)
-        if not (store.members.index or store.log.last_index):
+        if not (store.member.members.index or store.log.last_index):
             members = {own}  # the other founders may never have connected, and may be in another cluster
         if join is not None and not joined:
-            cluster_ids = {store.identity.cluster_id, *old_clusters(store.recovered)}
+            cluster_ids = {store.member.identity.cluster_id, *old_clusters(store.member.recovered)}
             if not join.check_joined(directory.path, cluster_ids, members):
                 self._helpers.append(JoinCheck(join, directory.path, cluster_ids))
         return store
@@ -550,9 +550,9 @@ def _connect_store(
 def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:
     """Give the node in `store` the address in `settings`. Raises `ValueError` if its cluster doesn't allow that, and
     `StorageError` if the same node is still running at its old address."""
-    old = store.identity.address
+    old = store.member.identity.address
     address = settings.address
-    if not store.may_move:
+    if not store.member.may_move:
         raise ValueError(
             f"{path} belongs to the node {old}, which can't move to {address} yet: all members must first run with "
             f"discover= and reach feature level {MOVING_LEVEL}. Keep this directory, and open it at {old} until then. "
@@ -562,12 +562,12 @@ def _move(store: Store, path: Path, settings: NodeSettings, security: Security) 
         sock.close()
     try:
         with Client(old, security=security, timeout=Timeouts.of(settings.options).handshake, any_name=True) as client:
-            is_running = client.node_id == store.identity.node_id
+            is_running = client.node_id == store.member.identity.node_id
     except ReplidictError:
         is_running = False
     if is_running:
         raise refused_copy(path, f"another process is already running as {old}, with the same node id. {COPY_ADVICE}")
-    store.move(address)
+    store.member.move(address)
     logger.info("%s: this node has moved here from %s", address, old)
 
 
@@ -655,8 +655,8 @@ in_forked_child(_after_fork_in_child)
 def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
     """Return the factory that the engine calls to create the node's transport."""
     options = settings.options
-    identity = store.identity
-    old = frozenset(old_clusters(store.recovered))
+    identity = store.member.identity
+    old = frozenset(old_clusters(store.member.recovered))
 
     def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
         made = TcpTransport(

@@ -2,7 +2,7 @@
 
 Rules:
 
-1. A founder that has promised nothing (`Store.has_promised_nothing`) takes another `peers=`, or `join=`. To the
+1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) takes another `peers=`, or `join=`. To the
    founders on its old list, that is the same as if it were down.
 2. It keeps its node id, which other founders may have pinned. It forgets its own pins, which belong to the old list.
 3. Given neither, it keeps its members. Otherwise it would found a cluster of one beside that of its peers.
@@ -36,10 +36,10 @@ def take_correction(store: Store, address: str, founders: Sequence[str]) -> None
     """Make these addresses the node's members, if it may still take them. `founders` includes `address`."""
     if len(founders) == 1 or not _may_correct(store, address):
         return
-    old = store.members.voters
+    old = store.member.members.voters
     if {named_among(old, founder) for founder in founders} == set(old):
         return
-    store.begin_anew(address, founded_by(founders)._replace(node_id=store.identity.node_id))
+    store.member.begin_anew(address, founded_by(founders)._replace(node_id=store.member.identity.node_id))
     logger.info("%s: has taken the corrected peers=, instead of %s", address, ", ".join(old))
 
 
@@ -50,15 +50,15 @@ def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
         return False
     for sock in listening(join.address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
-    beginning = join.join_other_cluster(store.identity)
+    beginning = join.join_other_cluster(store.member.identity)
     if beginning is not None:
-        store.begin_anew(join.address, beginning)
+        store.member.begin_anew(join.address, beginning)
     return beginning is not None
 
 
 def _may_correct(store: Store, address: str) -> bool:
     """The node's own address may be spelled in another way. At a new address, the directory may be a copy."""
-    return store.has_promised_nothing and is_same(store.identity.address, address)
+    return store.member.has_promised_nothing and is_same(store.member.identity.address, address)
 
 
 class StatusCalls:

@@ -679,7 +679,7 @@ class RequestHandler:
         admitted = self._cluster.admit(address, request.node_id, request.voter, call.left, request.voter_count)
         members = admitted.stored()
         return msg.JoinedAnswer(
-            request.id, self._node.store.identity.cluster_id, admitted.index,
+            request.id, self._node.store.member.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
 

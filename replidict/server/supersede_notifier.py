@@ -70,7 +70,7 @@ class SupersedeNotifier(HelperThread):
                     if client.cluster_id in self._old:
                         open_closed_in_child(lambda: client)
                         self._notify(client, self._old[client.cluster_id])
-                    elif client.cluster_id != self._node.store.identity.cluster_id:
+                    elif client.cluster_id != self._node.store.member.identity.cluster_id:
                         raise ReplidictError("the node that runs there now is of another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
                 pause, _ = BACKOFF  # no node runs at this address, or it did not answer
@@ -106,7 +106,7 @@ class SupersedeNotifier(HelperThread):
 
 def notice_of(node: RaftNode, old: schema.Recovered) -> SupersedeRequest:
     """Return what the founder of a recovered cluster tells the members of an old one."""
-    me = node.store.identity
+    me = node.store.member.identity
     return SupersedeRequest(
         0, 0.0, old.cluster_id, old.node_id, old.address, old.index, me.cluster_id, me.address, old.at
     )

@@ -74,7 +74,7 @@ class LastRun:
         self._clock = clock
         self._known_boot = boot_id is not None
         self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
-        node = store.identity.cluster_id, store.identity.node_id
+        node = store.member.identity.cluster_id, store.member.identity.node_id
         run = _RunRecord(boot_id or "", node, _inode(directory))
         self._run = run
         last = _read(self._path)
@@ -96,7 +96,7 @@ class LastRun:
     @staticmethod
     def _covers(last: _RunRecord, store: Store) -> bool:
         """Whether the recorded offset is valid for all entries in the log (rule 2)."""
-        return store.log.last_term <= last.term <= store.term
+        return store.log.last_term <= last.term <= store.member.term
 
     @property
     def offset(self) -> int | None:

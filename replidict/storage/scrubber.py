@@ -22,8 +22,8 @@ Rules for removing pages:
    and shrinking and regrowing the file each time would slow down writes.
 6. A step blocks writes. So each step is small, and under write load, the steps take only a small share of the thread's
    time.
-7. Removing a page can be slow (see `Store.shorten`). So if the file has been shrinking for several minutes, the steps
-   get a larger share. Most writes still don't wait for a step.
+7. Removing a page can be slow (see `NodeFile.shorten`). So if the file has been shrinking for several minutes, the
+   steps get a larger share. Most writes still don't wait for a step.
 """
 
 from __future__ import annotations
@@ -46,12 +46,13 @@ from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
-from replidict.storage import journal, schema
+from replidict.storage import schema
 from replidict.storage.damage import damage_advice
 from replidict.storage.directory import leave_note
 from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
-from replidict.storage.state_table import key_rows, read_system_rows, session_rows
+from replidict.storage.state import journal
+from replidict.storage.state.state_table import key_rows, read_system_rows, session_rows
 from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import WriteAheadLog
 
@@ -149,12 +150,12 @@ class Scrubber:
             self._due = now + PASS_INTERVAL / 10
             return
         if self._db is None:
-            self._store.check_files()  # don't open another file that has taken its place
+            self._store.file.check_files()  # don't open another file that has taken its place
         if self._part == 0 and self._file_steps is None:
             self._began = now
         self._size = 0
         self._until = now + PIECE_SECONDS
-        with self._store.errors("read"):
+        with self._store.file.errors("read"):
             try:
                 over = self._piece()
             except (sqlite3.OperationalError, MemoryError) as error:
@@ -173,7 +174,7 @@ class Scrubber:
         """Read a piece. Returns whether it was the last one of a pass."""
         if self._db is None:
             self._db = sqlite3.connect(
-                self._store.uri, uri=True, isolation_level=None, timeout=0, check_same_thread=False
+                self._store.file.uri, uri=True, isolation_level=None, timeout=0, check_same_thread=False
             )
         self._db.execute("PRAGMA shrink_memory")  # empty the cache, so that the piece is read from the file
         while self._size < PIECE_BYTES and self._clock() <= self._until:
@@ -197,8 +198,8 @@ class Scrubber:
     def _differs(self, what: str) -> None:
         """Stop the node, and leave a note so that it is not started again (rule 4)."""
         text = f"{what} is not what this node has in memory, though its checksum is right"
-        note = f"{self._store.name}: {text}. One of the two has changed. {damage_advice(self._directory)}"
-        raise self._store.broken(text + leave_note(self._directory, note), repairable=False)
+        note = f"{self._store.file.name}: {text}. One of the two has changed. {damage_advice(self._directory)}"
+        raise self._store.file.broken(text + leave_note(self._directory, note), repairable=False)
 
     def _follow(self, changes: Changes) -> None:
         """Correct the count if these changes remove rows that were already read."""
@@ -222,7 +223,7 @@ class Scrubber:
 
     def _files(self, db: sqlite3.Connection) -> bool:
         """Do a piece of what precedes the tables (rule 1). Returns whether it was the last one."""
-        if (wal := self._store.wal) is None:
+        if (wal := self._store.file.wal) is None:
             return True
         self._file_steps = self._file_steps or chain(wal.uncache_database(), self._verify_wal(wal))
         return all(self._clock() <= self._until for _ in self._file_steps)
@@ -240,9 +241,9 @@ class Scrubber:
                 yield
         except schema.Damage as error:
             # The system's cache may still have the intact log. A node that simply stopped would lose those writes.
-            if not (wal.is_intact_in_cache() and store.renew_wal()):
+            if not (wal.is_intact_in_cache() and store.file.renew_wal()):
                 raise
-            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.name, error)
+            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.file.name, error)
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 
@@ -258,7 +259,7 @@ class Scrubber:
         self._bound = self._bound or log.durable_index
         last = min(self._bound, log.durable_index)
         after = max(self._after or 0, log.start.index)
-        found = log_rows(db, self._store.format.number, after + 1, last)
+        found = log_rows(db, self._store.file.format.number, after + 1, last)
         rows, all_read = self._take(schema.checked(found, schema.log_crc, "log entry {}"))
         for index, term, command, _ in rows:
             if index != after + 1:
@@ -268,7 +269,7 @@ class Scrubber:
                 self._differs(f"log entry {index}")
             after = index
         if after < (last if all_read else rows[-1][0]):
-            raise self._store.broken(f"log entry {after + 1} is missing")
+            raise self._store.file.broken(f"log entry {after + 1} is missing")
         self._after = after
         return all_read
 
@@ -312,7 +313,7 @@ class Scrubber:
             if self._count is not None:
                 self._count += len(rows)
         if all_read and expected is not None and self._count not in (None, expected):
-            raise self._store.broken(f"it should hold {counted(expected, what)}, but has {self._count}")
+            raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._count}")
         return all_read
 
     def _sessions(self, db: sqlite3.Connection) -> bool:
@@ -404,21 +405,21 @@ class Shrinker:
         if now < self._due and (self._deleting or not self._store.table.leftover):
             return
         store = self._store
-        idle = self._store.commits == self._commits
+        idle = self._store.file.commits == self._commits
         if now >= self._check_at:
             if idle and self._removes():
                 store.write_changes()
                 if not store.table.leftover:
                     store.tidy()
             began = self._clock()
-            pages, free = store.pages()
+            pages, free = store.file.pages()
             room = store.measure()
             self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
             self._free.append(free)
             if room <= 0:
                 store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
-            if store.space.room is not None and (warning := self._forecast.warning(now, store.space.room)):
-                logger.warning("%s: %s", store.name, warning)
+            if store.file.space.room is not None and (warning := self._forecast.warning(now, store.file.space.room)):
+                logger.warning("%s: %s", store.file.name, warning)
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
         if self._surplus <= 0:
@@ -427,14 +428,15 @@ class Shrinker:
         seconds, share = IDLE if idle else under_load
         self._deleting = bool(store.table.leftover)
         if self._deleting:
-            seconds, share = LEFTOVER if store.space.room is None or store.space.room > 0 else LEFTOVER_WHEN_FULL
+            room = store.file.space.room
+            seconds, share = LEFTOVER if room is None or room > 0 else LEFTOVER_WHEN_FULL
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:
-            self._surplus -= store.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
+            self._surplus -= store.file.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
             self._longer = True
         if self._longer and self._surplus <= 0:
             self._longer = not store.checkpoint()
-        self._commits = store.commits
+        self._commits = store.file.commits
         if self._surplus > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
             self._due = now + (self._clock() - now) / share
         else:

@@ -31,10 +31,17 @@ from replidict.storage.atomic_files import remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import path_of
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
-from replidict.storage.journal import merged_queries, read_journal
-from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
-from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
+from replidict.storage.state.journal import merged_queries, read_journal
+from replidict.storage.state.large_values import state_rows
+from replidict.storage.state.state_table import (
+    compare,
+    key_rows,
+    load_state,
+    read_system_rows,
+    session_rows,
+    unfinished,
+)
 from replidict.version import OLDEST
 
 logger = Logger(__name__)

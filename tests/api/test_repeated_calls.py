@@ -32,7 +32,7 @@ from replidict.machine.key_index import KeyIndex
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.storage.log import CachedLog
-from replidict.storage.state_table import StateTable
+from replidict.storage.state.state_table import StateTable
 from replidict.storage.store import Store
 from tests.support import every_call
 from tests.support.clusters import (

@@ -62,5 +62,5 @@ def test_only_the_leader_can_stamp():
     stamper = Stamper(store, lambda: 7, lambda: STAMP.time)
     forged = stamped(cmd.encode(BATCH), STAMP._replace(time=4e9))
     assert [stamp_of(stamper(forged, 1)) for _ in range(2)] == [STAMP, None]
-    store.format.level = 4
+    store.file.format.level = 4
     assert stamp_of(stamper(forged, 2)) is None

@@ -104,7 +104,7 @@ class Model:
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch):
     monkeypatch.setattr(local_history, "SEGMENT_ENTRIES", 8)
-    monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", 8)
+    monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", 8)
 
 
 def segments(path):

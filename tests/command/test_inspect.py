@@ -34,7 +34,7 @@ FOUNDERS = ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000")
 def killed(tmp_path: Path) -> Iterator[Path]:
     """The directory of a node that was killed in term 3, when it did not know yet which entries are committed."""
     one = Rig(tmp_path / "n", founders=FOUNDERS)
-    one.store.set_vote(2, FOUNDERS[1])
+    one.store.member.set_vote(2, FOUNDERS[1])
     one.perform(put("hello", "distributed"), put("k", 1), term=2)
     one.append(put("k", 2), term=3)
     one.store.commit()

@@ -24,7 +24,8 @@ from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
 from replidict.machine.state_machine import _PERFORM, LoadedState, StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import log, state_table
+from replidict.storage import log
+from replidict.storage.state import state_table
 from tests.support.state_machine import (
     NONCE,
     apply_next,
@@ -520,7 +521,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
         patch.setattr(state_table, "GATHER_ENTRIES", gather_entries)
         patch.setattr(log, "COMPACT_STEP", 3)
         disk = Disk(directory)
-        disk.store.set_vote(1, None)
+        disk.store.member.set_vote(1, None)
         for appended, unapplied, end in [*steps, (len(history), 0, Disk.close)]:
             last = disk.log.last_index
             if commands := history[last:][:appended]:

@@ -82,13 +82,13 @@ def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
     links = [] if sys.platform == "win32" else ["link"]  # Windows lets only administrators create links
     for name in links:
         (tmp_path / name).symlink_to(tmp_path / "nowhere")
-    commits = copy_of(d).store.commits
+    commits = copy_of(d).store.file.commits
     before = left_in(tmp_path)
     for name in ("b", "d", *links):
         with pytest.raises(FileExistsError, match=name):
             d.backup(tmp_path / name)
     assert (tmp_path / "b").read_text() == "precious"
-    assert (left_in(tmp_path), copy_of(d).store.commits) == (before, commits)
+    assert (left_in(tmp_path), copy_of(d).store.file.commits) == (before, commits)
 
 
 def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
@@ -335,7 +335,7 @@ def test_a_nodes_own_file_is_no_backup(tmp_path: Path) -> None:
 def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None:
     """A snapshot that one node sends to another has no origin, so `restore` refuses it."""
     d.backup(tmp_path / "b")
-    snapshot.create(copy_of(d).store.uri, tmp_path / "sent")
+    snapshot.create(copy_of(d).store.file.uri, tmp_path / "sent")
     with pytest.raises(StorageError, match="sent: not a backup"):
         ReplicatedDict.restore(tmp_path / "sent", tmp_path / "r")
     assert not (tmp_path / "r").exists()

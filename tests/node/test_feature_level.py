@@ -228,8 +228,8 @@ def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
         link = engine.peers[third.address]
         until(simulated, lambda: link.connected, "the older one has been let in")
         link.connected = False  # as if it were still connecting
-        with engine.store.errors("write"), engine.store._transaction():
-            engine.store.format.upgrade_to(LEVEL)
+        with engine.store.file.errors("write"), engine.store.file.transaction():
+            engine.store.file.format.upgrade_to(LEVEL)
         first.wake()
         simulated.loop.run_until(simulated.loop.now + 0.01)
         link.connected = True

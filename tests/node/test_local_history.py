@@ -25,7 +25,7 @@ from tests.support.storage import small_disk
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch):
     monkeypatch.setattr(local_history, "SEGMENT_ENTRIES", 8)
-    monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", 8)
+    monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", 8)
 
 
 def size_of(path):

@@ -26,10 +26,11 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
 from replidict.runtime.threads import Workers
-from replidict.storage import disk_space, log, snapshot, state_table
+from replidict.storage import disk_space, log, snapshot
 from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.state import state_table
 from replidict.storage.store import Store
 from replidict.transport.tcp_transport import NoTransport
 from tests.simulator import limits
@@ -135,7 +136,7 @@ class Source:
                 one.perform(*[put(f"k{each}", f"{number} {'x' * 200}") for each in range(100 + number)])
                 content = one.content()
             with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as one:
-                self.made.append(snapshot.create(one.store.uri, root / f"snapshot{number}"))
+                self.made.append(snapshot.create(one.store.file.uri, root / f"snapshot{number}"))
                 self.contents.append(content)
 
     def pieces(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotPiece]:
@@ -301,7 +302,7 @@ def test_damage_on_the_followers_disk_is_never_read(
         assert installed == (when == "after the check")
         assert one.content == (source.contents[0] if installed else {})
         if installed:
-            passed_on = snapshot.create(one.engine.store.uri, tmp_path / "passed on", checked=False)
+            passed_on = snapshot.create(one.engine.store.file.uri, tmp_path / "passed on", checked=False)
             with pytest.raises(StorageError, match="checksum of state row"):
                 real_load(passed_on.path)
 
@@ -350,7 +351,7 @@ def test_a_leader_with_a_damaged_file_stops(tmp_path: Path) -> None:
     intact snapshot from the next leader."""
     with follower_far_behind(tmp_path) as (leader, catch_up):
         node = node_of(leader)
-        node.call_and_wait(lambda: node.store._db.execute(CHANGE_A_VALUE).close())
+        node.call_and_wait(lambda: node.store.file.db.execute(CHANGE_A_VALUE).close())
         catch_up()
         with pytest.raises(StorageError, match="checksum of state row 7"):
             leader["k"] = 1
@@ -422,7 +423,7 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
         with monkeypatch.context() as patched:
             patched.setattr(disk_space, "reserve_of", lambda folder: (free, disk_space.RESERVE))
             with pytest.raises(ReplidictError, match="the node needs 8 MiB to go on"):
-                snapshot.create(leader.store.uri, tmp_path / "snapshot")
+                snapshot.create(leader.store.file.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()
             free += 2 * source.made[0].size
             assert replies(one.receive(source.pieces()[0])) == []

@@ -153,7 +153,7 @@ def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None
     it."""
     with a_node("11", term=5) as a:
         assert a.receive(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7)) == [answered]
-        assert (a.state.leader, a.state.store.term) == (leader, answered.term)
+        assert (a.state.leader, a.state.store.member.term) == (leader, answered.term)
 
 
 @pytest.mark.parametrize(

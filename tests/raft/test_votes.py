@@ -52,7 +52,7 @@ def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, la
             VoteReply(max(term, asked), granted, False, asked)
         ]
         kept = "b:1" if granted else None if asked > term or voted_for is None else address(voted_for)
-        assert (a.state.store.term, a.state.store.voted_for) == (max(term, asked), kept)
+        assert (a.state.store.member.term, a.state.store.member.voted_for) == (max(term, asked), kept)
         assert not a.state.store.pending
 
 
@@ -113,7 +113,7 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
     (8)."""
     with a_node("11", term=5, voters="abcde") as a:
         a.elections._become_candidate(transfer=False)
-        assert (a.state.store.term, a.state.store.voted_for, a.state.store.pending) == (6, "a:1", False)
+        assert (a.state.store.member.term, a.state.store.member.voted_for, a.state.store.pending) == (6, "a:1", False)
         for name, asked, granted in replies:
             a.receive(a.elections.on_vote_reply, name, VoteReply(asked, granted, False, asked))
         assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
@@ -184,7 +184,7 @@ def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
     raised, if any."""
     a.state.directory = directory
     superseded = Superseded(a.state, a.elections)
-    own = a.state.store.identity.cluster_id
+    own = a.state.store.member.identity.cluster_id
     known: dict[str, Any] = {"cluster_id": own, "node_id": "id of b", "address": "b:1", "index": 0} | other
     word = SupersedeRequest(id=1, timeout=1, successor="new", founder="b:2", at="noon", **known)
     refusal = ""
@@ -261,7 +261,7 @@ def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) 
     """A node believes the founder if it knows it as a member with the same id, or if the founder knew a later
     configuration than this node."""
     with a_node() as a:
-        a.state.store.pin("b:1", "id of b")
+        a.state.store.member.pin("b:1", "id of b")
         assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
 

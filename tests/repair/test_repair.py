@@ -24,7 +24,7 @@ from replidict.repair.files import DAMAGED, MEMBER, REPAIR
 from replidict.storage import disk_space
 from replidict.storage.directory import DIVERGED, FILE_NAME, SUPERSEDED
 from replidict.storage.high_water_mark import read_mark
-from replidict.storage.journal import LARGE_KEYS
+from replidict.storage.state.journal import LARGE_KEYS
 from replidict.transport import unix
 from tests.support import serving
 from tests.support.clusters import free_addresses, wait_until

@@ -18,7 +18,9 @@ def start(cluster: Cluster, standbys: int) -> None:
     for number in range(standbys):
         autopilot.join(cluster, f"s{number}:7000")
     until(
-        cluster, lambda: all(each.node.machine.level >= 5 and each.node.store.may_move for each in machines), "level 5"
+        cluster,
+        lambda: all(each.node.machine.level >= 5 and each.node.store.member.may_move for each in machines),
+        "level 5",
     )
 
 

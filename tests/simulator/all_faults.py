@@ -215,7 +215,7 @@ def back_up(machine: Machine, *, crashes: bool) -> None:
 
     def before_step(node: SimulatedNode) -> None:
         nonlocal crashes
-        if crashes and node.store.term_pending:
+        if crashes and node.store.member.pending:
             disk_of(machine).fault = Fault("committed", 0, True)
             crashes = False
         node.call(node.store.flush)

@@ -384,7 +384,11 @@ def forgotten_members_return(cluster: Cluster) -> None:
     cluster.network.block([(stopped.address, first.address)])
     stopped.start()
     wait(cluster, 4)
-    expect(cluster, stopped.node is not None and stopped.address not in stopped.node.store.members.learners, "it knows")
+    expect(
+        cluster,
+        stopped.node is not None and stopped.address not in stopped.node.store.member.members.learners,
+        "it knows",
+    )
     restart(cluster, stopped, 3)
 
     cluster.network.heal()

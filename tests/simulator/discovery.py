@@ -111,7 +111,7 @@ class EngineHost(Host):
         node = self.machine.node
         if node.newcomer is not None:
             return node.newcomer.answer(founding)
-        return NodeReport(self.node_id, self.address, node.store.identity.cluster_id)
+        return NodeReport(self.node_id, self.address, node.store.member.identity.cluster_id)
 
     @override
     def admit(self, joiner: Host, answer: Admitted) -> None:
@@ -125,7 +125,7 @@ class EngineHost(Host):
         def finish() -> None:
             members = node.engine.state.committed_members
             if members.node_ids.get(joiner.address) == node_id:
-                answer(InitialState(node.store.identity.cluster_id, node_id, members.stored()))
+                answer(InitialState(node.store.member.identity.cluster_id, node_id, members.stored()))
 
         change = AddMember(joiner.address, joiner.voter, node_id, self.site.voter_count)
         node.call(lambda: node.engine.reconfiguration.ask(change, on_verdict))
@@ -178,15 +178,15 @@ class EngineSite(Site):
     def _check_members(self, machine: Machine) -> None:
         """Replaces `MemberChecks.in_force`, which is called whenever a node has started or taken a step."""
         store = machine.node.store
-        cluster_id = store.identity.cluster_id
-        node_id = store.identity.node_id
+        cluster_id = store.member.identity.cluster_id
+        node_id = store.member.identity.node_id
         if not cluster_id:
             return
         if node_id not in self._known:
             self._known.add(node_id)
-            self.enters(self.hosts[machine.address], InitialState(cluster_id, node_id, store.members))
+            self.enters(self.hosts[machine.address], InitialState(cluster_id, node_id, store.member.members))
             if cluster_id != self._founded:
-                self._on_founding(cluster_id, MemberSet.of(0, store.members))
+                self._on_founding(cluster_id, MemberSet.of(0, store.member.members))
         self._in_force(machine)
 
     def _on_founding(self, cluster_id: str, founders: MemberSet) -> None:

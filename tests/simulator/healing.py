@@ -173,6 +173,6 @@ def compare(cluster: Cluster) -> None:
         store.load_into(again)
         for entry in store.log.entries_from(again.applied_index + 1, 1 << 30):
             again.apply(entry.index, entry.command)
-        store._db.close()
+        store.file.db.close()
         if state_digest(again) != digests[address]:
             raise Violation("equality", f"what {address} has on disk does not replay to what it had in memory")

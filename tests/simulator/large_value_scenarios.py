@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from replidict.storage import large_values, log, state_table
+from replidict.storage import log
+from replidict.storage.state import large_values, state_table
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits

@@ -12,7 +12,8 @@ from replidict.copy import proposals
 from replidict.machine import coordination, outcomes
 from replidict.raft import engine, install_snapshot, replication
 from replidict.server.feeds import chunks, copy_feed
-from replidict.storage import journal, large_values, log, scrubber, state_table
+from replidict.storage import log, scrubber
+from replidict.storage.state import journal, large_values, state_table
 
 CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (state_table, "GATHER_ENTRIES", (2, 2, 8, 32, 256)),

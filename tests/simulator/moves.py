@@ -200,7 +200,7 @@ class Moves:
             self._move([one], longest=14.0)
             self._add_newcomer(address)
         elif kind == "clones":
-            if not one.alive or not one.node.store.may_move:
+            if not one.alive or not one.node.store.member.may_move:
                 return
             self._clone(one)
         elif kind == "crashes":

@@ -182,7 +182,7 @@ class Operator:
                 return False
             known = machine.node.engine.state.members
             if len(known.voters) <= 2 or node_id not in (
-                machine.node.store.pins.node_ids.get(address), known.node_ids.get(address)
+                machine.node.store.member.pins.node_ids.get(address), known.node_ids.get(address)
             ):  # fmt: skip
                 return False
         return True

@@ -115,7 +115,7 @@ class _Checker(Observer):
         self.told[machine.address] -= {name for name, peer in engine.peers.items() if peer.connected}
         if engine.state.leader is not None:
             self.told[machine.address].clear()
-        cluster_id = engine.store.identity.cluster_id
+        cluster_id = engine.store.member.identity.cluster_id
         if engine.state.is_leader and cluster_id not in self._led:
             self._led.add(cluster_id)
             if beside := engine.state.members.all & self._site.steady:
@@ -177,11 +177,12 @@ class Site(World):
         with closing(machine.disk.connect()) as connection:
             store = Store(connection, machine.disk.uri, log_retain=0)
             peer_lists.take_correction(store, machine.address, founders)
-        has_changed = store.identity.cluster_id != self.cluster_ids[machine.address]
-        self.cluster_ids[machine.address] = store.identity.cluster_id
-        if has_changed and (store.term or len(founders) == 1):
-            raise Violation("promises", f"{machine.address} has left its cluster for {founders}, in term {store.term}")
-        if store.identity.node_id != machine.disk.node_id:
+        has_changed = store.member.identity.cluster_id != self.cluster_ids[machine.address]
+        self.cluster_ids[machine.address] = store.member.identity.cluster_id
+        term = store.member.term
+        if has_changed and (term or len(founders) == 1):
+            raise Violation("promises", f"{machine.address} has left its cluster for {founders}, in term {term}")
+        if store.member.identity.node_id != machine.disk.node_id:
             raise Violation("promises", f"{machine.address} has another id now")
 
     def wipe(self, name: str, peers: str) -> None:

@@ -7,7 +7,7 @@ from random import Random
 from replidict.copy.proposals import Write
 from replidict.machine import commands as cmd
 from replidict.machine.size import eviction
-from replidict.storage import state_table
+from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
 from replidict.version import THIS, Release
 from tests.simulator import limits

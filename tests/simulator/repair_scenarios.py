@@ -8,7 +8,7 @@ from math import inf
 from msgspec.structs import replace
 
 from replidict.protocol.peer_messages import RemoveMember
-from replidict.repair.files import MEMBER, MemberRecord, read_record, write_record
+from replidict.repair.files import MEMBER, MemberFacts, read_record, write_record
 from replidict.repair.steps import Repair
 from replidict.storage.directory import DIVERGED, FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
@@ -60,7 +60,7 @@ def a_cluster_that_was_founded_anew_repairs_nobody(cluster: Cluster) -> None:
     """It has the same id and addresses, and has even met the damaged node."""
     _, (other, _) = start(cluster)
     file = other.directory / MEMBER
-    write_record(file, replace(read_record(file, MemberRecord), origin="the first founding"))
+    write_record(file, replace(read_record(file, MemberFacts), origin="the first founding"))
     _is_refused(cluster, DamagedMachine(other))
 
 
@@ -137,7 +137,7 @@ def a_second_damage_is_not_repaired(cluster: Cluster) -> None:
 def a_reader_gets_no_vote(cluster: Cluster) -> None:
     _, (other, _) = start(cluster)
     reader = join(cluster, "reader:7000", voter=False, voter_count=None)
-    record = read_record(other.directory / MEMBER, MemberRecord)
+    record = read_record(other.directory / MEMBER, MemberFacts)
     write_record(reader.directory / MEMBER, replace(record, node_id=reader.disk.node_id, address=reader.address))
     damaged = DamagedMachine(reader)
     wait(cluster, 3)

@@ -16,7 +16,8 @@ from replidict.machine.codec import decode, encode, encode_key
 from replidict.protocol.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotPiece, VoteReply
 from replidict.raft import engine, replication
 from replidict.raft.state import Role
-from replidict.storage import snapshot, state_table
+from replidict.storage import snapshot
+from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits
@@ -338,7 +339,7 @@ def a_snapshot_of_what_is_known(cluster: Cluster) -> None:
             source.engine.replicated_log.append(cmd.encode(cmd.OpenSession(b"nonce %d" % number)))
         first.wake()
         until(cluster, lambda: source.store.applied.index >= before + 2, "the leader's state table follows")
-        made = snapshot.create(source.store.uri, cluster.directory / "by hand.snapshot")
+        made = snapshot.create(source.store.file.uri, cluster.directory / "by hand.snapshot")
         held = follower.node.engine
         if not held.state.last_applied < made.index < held.log.last_index:
             raise Violation("scenario", f"{held.state.last_applied} < {made.index} < {held.log.last_index} should hold")
@@ -355,7 +356,7 @@ def a_snapshot_of_long_ago(cluster: Cluster) -> None:
     assert first.node is not None
     put(first, 0)
     cluster.loop.run_until(cluster.loop.now + 1)
-    made = snapshot.create(first.node.store.uri, cluster.directory / "by hand.snapshot")
+    made = snapshot.create(first.node.store.file.uri, cluster.directory / "by hand.snapshot")
     write = put(first, 1)
     until(cluster, lambda: write.result is not None, "there is more")
     a_leader(cluster)

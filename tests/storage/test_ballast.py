@@ -8,9 +8,10 @@ from contextlib import suppress
 import pytest
 
 from replidict import DiskFull, Options, ReplicatedDict
-from replidict.storage import disk_space, state_table
+from replidict.storage import disk_space
 from replidict.storage.disk_space import RESERVE
-from replidict.storage.state_table import PIECE_ROWS, Edits
+from replidict.storage.state import state_table
+from replidict.storage.state.state_table import PIECE_ROWS, Edits
 from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 from tests.support.storage import small_disk

@@ -56,7 +56,7 @@ def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, .
     """A killed node's directory, with a large database and a long write-ahead log, and its expected state."""
     path = tmp_path_factory.mktemp("victim")
     with rig(path / "n", log_retain=100) as one:
-        one.store.set_vote(1, "somebody")
+        one.store.member.set_vote(1, "somebody")
         for number in range(3):
             one.perform(*[put(f"k{number}-{each}", b"value" * each) for each in range(60)])
             one.put_many(f"many{number}", 300, number)

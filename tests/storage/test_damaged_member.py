@@ -83,7 +83,7 @@ class Member:
         put_files(self.path, files)
         open_member(self.path.parent, self.addresses, 0, options=replace(STEADY, repair=False)).close()
         with rig(self.path) as stored:
-            return stored.content(), stored.store.identity, stored.everything()
+            return stored.content(), stored.store.member.identity, stored.everything()
 
     def check_repair(self, files: Files) -> None:
         """Start the member with these files beside its healthy peers. It must become a voter with all the data."""

@@ -92,9 +92,9 @@ def test_a_failed_write_of_the_mark_stops_the_node(tmp_path, monkeypatch):
     """Only a full disk may keep a node from noting how far it has applied its log."""
     with rig(tmp_path) as node:
         monkeypatch.setattr(high_water_mark, "write_at", Mock(side_effect=[OSError(errno.ENOSPC, "full"), FAILED]))
-        node.store.note_applied(1)
+        node.store.file.note_applied(1)
         with pytest.raises(StorageError, match="Input/output error"):
-            node.store.note_applied(2)
+            node.store.file.note_applied(2)
 
 
 def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
@@ -346,7 +346,7 @@ def test_each_pass_reads_the_database_from_the_disk(tmp_path, monkeypatch):
     with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
         node.put("k", "precious")
         node.store.flush()
-        node.store.renew_wal()
+        node.store.file.renew_wal()
         on_disk = node.file.read_bytes().replace(b"precious", b"qrecious")
         monkeypatch.setattr(os, "posix_fadvise", lambda *_: node.file.write_bytes(on_disk))
         with pytest.raises(DamagedStorageError, match="checksum"):
@@ -373,7 +373,7 @@ def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
 def test_a_damaged_structure_stops_the_node(stopped):
     """All rows can be read, but the next start would refuse the file."""
     with ReplicatedDict(stopped) as d:
-        copy_of(d).call_and_wait(copy_of(d).store.renew_wal)
+        copy_of(d).call_and_wait(copy_of(d).store.file.renew_wal)
         flip(stopped / FILE_NAME, 39, 5)  # the number of free pages
         runner_of(d).file_check.run()
         wait_until(lambda: d.status().role == "stopped", "the node stops")

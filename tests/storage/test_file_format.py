@@ -116,7 +116,7 @@ def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
         one.store.flush()
     with rig(tmp_path) as again:
         assert (again.machine.level, again.machine.system_rows) == (1, {})
-        assert again.store.format.number == 2
+        assert again.store.file.format.number == 2
         assert again.content() == {"k": 2}
 
 
@@ -152,9 +152,9 @@ def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, lar
     with rig(tmp_path) as one:
         raised(one)
         one.put("k", "x" * 100_000 if large else 1)
-        assert (format_of(one.file), one.store.format.level) == (3 if large else 2, 2)
+        assert (format_of(one.file), one.store.file.format.level) == (3 if large else 2, 2)
         raised(one, 3)
-        assert (format_of(one.file), one.store.format.level) == (5 if large else 4, 3)
+        assert (format_of(one.file), one.store.file.format.level) == (5 if large else 4, 3)
         made = one.snapshot(tmp_path / "snapshot")
         assert made.format == 4, "no snapshot stores large values apart"
         one.put("l", "y" * 100_000)
@@ -268,7 +268,7 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
         keep(source, a=b"1")
         source.store.flush()
         origin = schema.Origin("c", "n", "local", "2026-01-01")
-        snapshot.copy(source.store.uri, tmp_path / "backup", origin)
+        snapshot.copy(source.store.file.uri, tmp_path / "backup", origin)
         expected = dict(source.machine.system_rows)
     restore(tmp_path / "backup", tmp_path / "restored", "local")
     assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * OLDEST.level - 2

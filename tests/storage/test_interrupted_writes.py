@@ -17,9 +17,10 @@ import pytest
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from replidict.storage import database, large_values, snapshot, state_table
+from replidict.storage import database, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
+from replidict.storage.state import large_values, state_table
 from tests.support.storage import Rig, format_of, image, in_memory, odd, put, raised
 
 ERRORS: dict[str, list[Callable[[], BaseException]]] = {
@@ -211,7 +212,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
     for number in range(30):
         source.put(f"new{number}", number)
     source.store.flush()
-    taken = snapshot.create(source.store.uri, base / "snapshot")
+    taken = snapshot.create(source.store.file.uri, base / "snapshot")
     source.close()
     new = {f"new{number}": number for number in range(30)}
     for number, make_error, when in cases(kind, 25):
@@ -239,7 +240,7 @@ def test_a_failed_store_is_closed_without_a_write(base: Path) -> None:
     rig, connection = opened(path)
     rig.put("k", 1)
     rig.append(put("k", 2))
-    rig.store.fail(StorageError("the node has stopped"))
+    rig.store.file.fail(StorageError("the node has stopped"))
     connection.struck = "what ended the node"  # from here on, every statement fails the test
     rig.close()
     assert after(path) == {"k": 1}

@@ -14,10 +14,11 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.node.local_history import MARGIN
 from replidict.node.memory_guard import MemoryGuard
-from replidict.storage import disk_space, journal, large_values, log, scrubber, snapshot, state_table
+from replidict.storage import disk_space, log, scrubber, snapshot
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
 from replidict.storage.offline import find_damage
+from replidict.storage.state import journal, large_values, state_table
+from replidict.storage.state.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
 from tests.support.clusters import node_of, standing_still, wait_until
 from tests.support.storage import (
     FRAME,
@@ -111,10 +112,10 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
         one = raised(Rig(root / "node"), JOURNAL_LEVEL)
         for _ in range(12):
             store = one.store
-            store.table.fits = lambda pages: rng.random() < 0.9
+            store.file.space.fits = lambda pages: rng.random() < 0.9
             with closing(Scrubbing(one)) as scrub:
                 for _ in range(40):
-                    store.space.nearly_full = rng.random() < 0.2
+                    store.file.space.nearly_full = rng.random() < 0.2
                     one.perform(*(random_operation(rng) for _ in range(3)))
                     one.perform_alone(cmd.Tick(one.machine.coordination.clock.now + 100))
                     if store.journal.rows and rng.random() < 0.5:
@@ -129,7 +130,7 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
                         store.write_changes()
             store.write_changes()
             digest = one.machine.digest()
-            taken = snapshot.create(store.uri, root / "snapshot")
+            taken = snapshot.create(store.file.uri, root / "snapshot")
             assert snapshot.load(taken.path)[1].digest() == digest and not has_journal(taken.path)
             if rng.random() < 0.2:
                 one.install(taken)
@@ -175,7 +176,7 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
     with rig(path) as one, closing(Scrubbing(one)) as scrub:
         one.connection.execute(statement)
         with pytest.raises(StorageError, match=finding):
-            snapshot.create(one.store.uri, tmp_path / "snapshot")
+            snapshot.create(one.store.file.uri, tmp_path / "snapshot")
         with pytest.raises(StorageError, match=finding):
             scrub.whole_pass()
     assert finding in find_damage(path).text
@@ -261,8 +262,8 @@ def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
         overwrite(one, range(0, LARGE_KEYS, 40))
         monkeypatch.setattr(disk_space, "room", lambda *_: (MARGIN, disk_space.RESERVE))
         lacking = []
-        one.store.space = disk_space.DiskSpace(one.connection, one.file)
-        one.store.space.give_way = lacking.append
+        one.store.file.space = disk_space.DiskSpace(one.connection, one.file)
+        one.store.file.space.give_way = lacking.append
         one.store.flush()
         assert not one.store.journal.rows and max(lacking) < -MARGIN
 

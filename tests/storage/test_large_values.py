@@ -14,9 +14,10 @@ from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import database, large_values, log, snapshot, state_table
+from replidict.storage import database, log, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
+from replidict.storage.state import large_values, state_table
 from tests.support.storage import (
     Rig,
     Scrubbing,
@@ -245,7 +246,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
             fill(one)
             one.store.flush()
             assert count(one.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
-            made.append(snapshot.create(one.store.uri, tmp_path / f"snapshot{limit}"))
+            made.append(snapshot.create(one.store.file.uri, tmp_path / f"snapshot{limit}"))
             digest = one.machine.digest()
             expected = one.content()
         assert (made[-1].format, format_of(one.file)) == (2, 3 if limit == LARGE else 2)

@@ -19,7 +19,7 @@ from replidict.machine.codec import encode, encode_key
 from replidict.storage import disk_space, schema, scrubber
 from replidict.storage.directory import DIVERGED
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
-from replidict.storage.state_table import DELETE_AT_ONCE
+from replidict.storage.state.state_table import DELETE_AT_ONCE
 from tests.support.clusters import no_descriptor_left, wait_until
 from tests.support.internals import copy_of
 from tests.support.storage import RATE, Rig, Scrubbing, raised, rig
@@ -83,12 +83,12 @@ def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest
     """The scrubber reports no damage while keys, sessions and leases change and the state table is being written."""
     rng = random.Random(seed)
     monkeypatch.setattr(scrubber, "PIECE_BYTES", rng.choice((1, 500, 5_000)))
-    monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", rng.choice((2, 20)))
+    monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", rng.choice((2, 20)))
     monkeypatch.setattr("replidict.storage.write_ahead_log.FRAMES", 10)
-    monkeypatch.setattr("replidict.storage.state_table.STEP_PAGES", 1)
-    monkeypatch.setattr("replidict.storage.state_table.WHOLE_BYTES", 1)
+    monkeypatch.setattr("replidict.storage.state.state_table.STEP_PAGES", 1)
+    monkeypatch.setattr("replidict.storage.state.state_table.WHOLE_BYTES", 1)
     monkeypatch.setattr("replidict.machine.outcomes.MAX_SESSIONS", 3)
-    monkeypatch.setattr("replidict.storage.large_values.LARGE_BYTES", rng.choice((255, 100_000)))
+    monkeypatch.setattr("replidict.storage.state.large_values.LARGE_BYTES", rng.choice((255, 100_000)))
     with rig(tmp_path, log_retain=rng.choice((0, 30))) as node, closing(Scrubbing(node)) as scrub:
         node.put("first", 0)
         node.perform_alone(cmd.RaiseLevel(2))
@@ -220,12 +220,12 @@ def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None
         deletes = [cmd.Delete(encode_key(key)) for key in keys if key.startswith("old/")]
         node.perform(*([cmd.DeletePrefix("old/")] if by_prefix else deletes))
         content = node.content()
-        pages = [node.store.pages()[0]]
+        pages = [node.store.file.pages()[0]]
         assert pages[0] * 4096 > 400 * 100_000
         while now < 60:
             now = shrinker.next_deadline()
             shrinker.step()
-            pages.append(node.store.pages()[0])
+            pages.append(node.store.file.pages()[0])
         assert max(before - after for before, after in pairwise(pages)) <= SHRINK_PAGES + 1  # with a pointer map page
         assert node.file.stat().st_size < 2 * 40 * 100_000
     with rig(tmp_path) as node:
@@ -304,7 +304,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
 ) -> None:
     """If the disk has no free space, but the node's own files do, the node reports room and logs no warning."""
     with filled(tmp_path, 20, "x" * 100_000) as node:
-        node.store.space._file = node.file  # turns on the checks of free space
+        node.store.file.space._file = node.file  # turns on the checks of free space
         node.perform(cmd.Clear())
         node.store.tidy(retain_bytes=0)
         monkeypatch.setattr(disk_space, "reserve_of", lambda _: (disk_space.RESERVE - 100_000, disk_space.RESERVE))
@@ -313,7 +313,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
         node.put("small", 1)
         now = shrinker.next_deadline()
         shrinker.step()
-        assert (node.store.space.room or 0) > 1_000_000 and "full" not in caplog.text
+        assert (node.store.file.space.room or 0) > 1_000_000 and "full" not in caplog.text
 
 
 @pytest.mark.parametrize(("took", "interval"), [(0.01, scrubber.SHRINK_EVERY), (2.0, 20.0), (600.0, 30.0)])
@@ -338,6 +338,6 @@ def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
             node.put(f"key {number % 10}", "x" * 100_000)
             now += SHRINK_EVERY / 20
             shrinker.step()
-            pages.append(node.store.pages()[0])
+            pages.append(node.store.file.pages()[0])
         given_back = sum(max(0, before - after) for before, after in pairwise(pages))
         assert given_back < max(pages) / 10 and max(pages) * 4096 < 50_000_000

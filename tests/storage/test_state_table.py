@@ -11,7 +11,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.machine.outcomes import Changes
 from replidict.runtime.long_work import on_long_work
-from replidict.storage.state_table import GATHER_BYTES, GATHER_ROWS, GATHER_ROWS_AGAIN, REST_ENTRIES
+from replidict.storage.state.state_table import GATHER_BYTES, GATHER_ROWS, GATHER_ROWS_AGAIN, REST_ENTRIES
 from tests.support.storage import Rig, encode, in_memory, rig
 
 MIB = 1024 * 1024

@@ -19,10 +19,17 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import log, schema, snapshot, state_table
+from replidict.storage import log, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
-from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
+from replidict.storage.state import state_table
+from replidict.storage.state.state_table import (
+    GATHER_BYTES,
+    GATHER_ENTRIES,
+    GATHER_ROWS_AGAIN,
+    REST_ENTRIES,
+    STEP_BYTES,
+)
 from replidict.storage.store import CHECKPOINT_PAGES
 from replidict.storage.write_ahead_log import log_bytes
 from replidict.version import LEVEL
@@ -42,7 +49,7 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     cut = one.log.last_index - 1
     one.log.truncate(cut)
     one.log.append([Entry(cut + number, 2, cmd.NO_OP) for number in range(500)])
-    one.store.set_vote(2, "another")
+    one.store.member.set_vote(2, "another")
     one.wrapped.statements.clear()
     one.store.commit()
     one.store.commit()  # nothing to write
@@ -52,7 +59,7 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     assert one.log.durable_index == cut + 499
     with after_a_crash(one) as again:
         assert (again.log.last_index, again.log.last_term) == (cut + 499, 2)
-        assert (again.store.term, again.store.voted_for) == (2, "another")
+        assert (again.store.member.term, again.store.member.voted_for) == (2, "another")
 
 
 @pytest.mark.parametrize(
@@ -97,10 +104,10 @@ def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> N
 def test_the_id_of_a_peer_survives_a_crash(tmp_path: Path) -> None:
     """The id of the first node seen at an address is on disk before the peer is accepted."""
     one = Rig(tmp_path)
-    assert one.store.pin("peer:1", "first") is None
+    assert one.store.member.pin("peer:1", "first") is None
     with after_a_crash(one) as again:
-        assert again.store.pin("peer:1", "first") is None
-        refusal = again.store.pin("peer:1", "second")
+        assert again.store.member.pin("peer:1", "first") is None
+        refusal = again.store.member.pin("peer:1", "second")
         assert refusal is not None and "peer:1 was first and is now second" in refusal
 
 
@@ -112,10 +119,10 @@ def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     one.put("k", 1)
     one.perform_alone(cmd.Configuration(["local"], []))
     index = one.log.last_index
-    one.store.set_members(schema.Members(index, ["local"], []))
+    one.store.member.set_members(schema.Members(index, ["local"], []))
     one.store.flush()
     with after_a_crash(one) as again:
-        assert again.store.applied.index == again.store.members.index == index
+        assert again.store.applied.index == again.store.member.members.index == index
 
 
 def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
@@ -123,14 +130,14 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
     may join at its address (thesis 4.1)."""
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
-        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
+        made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", founders=["local", "other"])
-    assert one.store.pin("other", "a disk") is None
+    assert one.store.member.pin("other", "a disk") is None
     one.install(made)
-    assert one.store.pins.node_ids == {}
+    assert one.store.member.pins.node_ids == {}
     with after_a_crash(one) as again:
-        assert again.store.members.voters == ["local"]
-        assert again.store.pin("other", "another disk") is None
+        assert again.store.member.members.voters == ["local"]
+        assert again.store.member.pin("other", "another disk") is None
 
 
 def test_every_bit_of_a_row_counts() -> None:
@@ -206,7 +213,7 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
         one.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
         one.perform(*[put(f"k{number}", 2) for number in range(4)])
         images: list[Path] = []
-        one.store.table.fits = lambda pages: False
+        one.store.file.space.fits = lambda pages: False
         one.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
         one.store.flush()
         assert len(images) == 7, "two pieces of rewritten rows, and five of deletions"
@@ -249,10 +256,10 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
             check(before)
             one.store.delete_leftover(until=lambda: True)
             check(after)
-        one.store.table.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
+        one.store.file.space.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
         left = 1000
         if then == "full while deleting":
-            one.store.table.fits = lambda pages: False
+            one.store.file.space.fits = lambda pages: False
             one.store.delete_leftover(until=lambda: False)
             check(left := left - state_table.PIECE_ROWS)
         one.perform(cmd.DeletePrefix("c/"))
@@ -440,9 +447,9 @@ def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkey
 def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
     """The log refuses an entry that would leave a gap, and the term never decreases (figure 2, persistent state)."""
     with rig(tmp_path) as one:
-        one.store.set_vote(2, None)
+        one.store.member.set_vote(2, None)
         with pytest.raises(AssertionError, match="never goes back"):
-            one.store.set_vote(1, None)
+            one.store.member.set_vote(1, None)
         with pytest.raises(AssertionError, match="contiguous"):
             one.log.append([Entry(2, 1, cmd.NO_OP)])
 
@@ -470,14 +477,14 @@ def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
     """A snapshot contains the state at its index. A node that installs it has that state, even after a crash (figure
     13)."""
     one = filled(tmp_path / "from")
-    made = snapshot.create(one.store.uri, tmp_path / "snapshot")
+    made = snapshot.create(one.store.file.uri, tmp_path / "snapshot")
     assert snapshot.check(made.path) == made
     assert (made.index, made.term) == (one.store.applied.index, one.store.applied.term)
     expected = state_of(one)
     one.close()
     other = Rig(tmp_path / "to")
     other.perform(put("old", 1))
-    other.store.set_vote(5, "somebody")
+    other.store.member.set_vote(5, "somebody")
     other.store.commit()
     for _ in range(2):  # the second time is harmless
         other.install(made)
@@ -486,7 +493,7 @@ def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
         assert other.log.term_at(made.index) == made.term
     with after_a_crash(other) as again:
         assert state_of(again) == expected
-        assert (again.store.term, again.store.voted_for) == (5, "somebody"), "the vote is the node's own"
+        assert (again.store.member.term, again.store.member.voted_for) == (5, "somebody"), "the vote is the node's own"
         assert again.log.last_index == made.index
 
 
@@ -525,7 +532,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     states = {one.store.applied.index: state_of(one)}
 
     def take() -> list[snapshot.Snapshot]:
-        return [snapshot.create(one.store.uri, tmp_path / f"snapshot{number}") for number in range(5)]
+        return [snapshot.create(one.store.file.uri, tmp_path / f"snapshot{number}") for number in range(5)]
 
     with ThreadPoolExecutor(1) as background:
         taking = background.submit(take)
@@ -539,7 +546,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     one.close()
     for each in made:
         with rig(tmp_path / f"to{each.index}") as other:
-            other.store.set_vote(1, None)  # the leader's term comes with the snapshot
+            other.store.member.set_vote(1, None)  # the leader's term comes with the snapshot
             other.install(each)
             assert state_of(other) == states[each.index]
 

@@ -225,7 +225,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     rng = random.Random(11)
     with rig(tmp_path / "source") as source:
         source.put_many("s", 600)
-        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
+        made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", log_retain=10**6)
     term = 1
     marks = list[bytes]()
@@ -233,14 +233,17 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
         match rng.randrange(6):
             case 0:
                 term += 1
-                one.store.set_vote(term, rng.choice([None, "a", "b"]))
+                one.store.member.set_vote(term, rng.choice([None, "a", "b"]))
             case 1 if one.log.last_index > one.machine.applied_index:
                 one.log.truncate(rng.randrange(one.machine.applied_index, one.log.last_index) + 1)
             case 2 if number > 20 and one.log.start.index < made.index:
                 one.store.commit()
                 one.install(made)
             case _:
-                one.store.set_vote(max(term, one.store.term), one.store.voted_for if term == one.store.term else None)
+                one.store.member.set_vote(
+                    max(term, one.store.member.term),
+                    one.store.member.voted_for if term == one.store.member.term else None,
+                )
                 one.log.append([Entry(one.log.last_index + 1, term, NO_OP)])
         if rng.random() < 0.5:
             one.store.commit()

@@ -19,7 +19,7 @@ def hurry_watchdog(set_attribute=setattr):
 @contextmanager
 def hanging(d):
     """During this block, the next commit of this dict's node does not return."""
-    mark = copy_of(d).store._mark
+    mark = copy_of(d).store.file.mark
     lock = threading.Lock()
     lock.acquire()
 

@@ -158,7 +158,7 @@ def run_node(config: dict[str, Any]) -> None:
             case "status":
                 assert isinstance(runner_of(opened), NodeRunner)
                 node = copy_of(opened)
-                more = {"commits": node.store.commits, "installed": node.engine.snapshots.installed}
+                more = {"commits": node.store.file.commits, "installed": node.engine.snapshots.installed}
                 return {**asdict(opened.status()), **more}
             case "snapshot":
                 return list(opened.snapshot().items())

@@ -183,7 +183,7 @@ def a_node(
     store = Store(connection, "file:///a", log_retain=1000)
     if log:
         store.log.append(entries(log))
-    store.set_vote(max([term, *map(int, log)]), None if voted_for is None else address(voted_for))
+    store.member.set_vote(max([term, *map(int, log)]), None if voted_for is None else address(voted_for))
     store.commit(committed)
     parts = Parts(store)
     parts.state.commit_index = committed

@@ -75,8 +75,8 @@ class Rig:
         """Append an entry to the log, without making it durable. Before that, update the state table, as a node does
         after it has answered its callers."""
         self.store.update_table()
-        if term > self.store.term:
-            self.store.set_vote(term, None)
+        if term > self.store.member.term:
+            self.store.member.set_vote(term, None)
         entries = []
         if not self._session:
             self._session = self.log.last_index + 1
@@ -104,9 +104,9 @@ class Rig:
 
     def append_alone(self, command: cmd.Command) -> Entry:
         """Append a command that is an entry by itself, without making it durable."""
-        if not self.store.term:
-            self.store.set_vote(1, None)
-        entry = Entry(self.log.last_index + 1, self.store.term, cmd.encode(command))
+        if not self.store.member.term:
+            self.store.member.set_vote(1, None)
+        entry = Entry(self.log.last_index + 1, self.store.member.term, cmd.encode(command))
         self.log.append([entry])
         return entry
 
@@ -126,7 +126,7 @@ class Rig:
     def snapshot(self, path: Path) -> Snapshot:
         """Take a snapshot of everything that is applied."""
         self.store.flush()
-        return create(self.store.uri, path)
+        return create(self.store.file.uri, path)
 
     def install(self, snapshot: Snapshot) -> None:
         """Install a snapshot, and load it into the state machine. The next write opens a new session."""
@@ -148,9 +148,9 @@ class Rig:
         while entries and entries[-1].index < self.log.last_index:
             entries += self.log.entries_from(entries[-1].index + 1, 1 << 62)
         items = [(key, item.value, item.revision, item.position) for key, item in self.machine.items.items()]
-        vote = (self.store.term, self.store.voted_for)
+        vote = (self.store.member.term, self.store.member.voted_for)
         end = (self.log.last_index, self.log.last_term)
-        return items, dict(self.machine.sessions), vote, self.store.members, end, entries
+        return items, dict(self.machine.sessions), vote, self.store.member.members, end, entries
 
 
 def rig(path: Path, **arguments: Any) -> closing[Rig]:
@@ -282,7 +282,7 @@ def small_disk(path: Path, size: str) -> Iterator[None]:
 def odd(one: Rig) -> list[Any]:
     """Return rows of the two tables that should not exist or are missing, and differences between the file and
     memory."""
-    if not one.store.format.has_large:
+    if not one.store.file.format.has_large:
         return []
     db = one.connection
     first = one.log.start.index + 1 << 16

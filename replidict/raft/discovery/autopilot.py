@@ -449,7 +449,7 @@ class Autopilot:
     def _warn_of_own_state(self) -> None:
         state = self._state
         members = state.members
-        if members.has_forgotten(state.store.identity.node_id):
+        if members.has_forgotten(state.store.member.identity.node_id):
             state.warn(
                 "forgotten", "this node was forgotten while it was away, and waits for the leader to add it again"
             )

@@ -357,9 +357,9 @@ class Machine:
         options = cluster.options
         try:
             self._store = Store(self.disk.connect(), self.disk.uri, log_retain=options.log_retain)
-            if self._store.identity.address != self.location:
-                assert self._store.may_move
-                self._store.move(self.location)
+            if self._store.member.identity.address != self.location:
+                assert self._store.member.may_move
+                self._store.member.move(self.location)
             self.node = SimulatedNode(
                 self._store,
                 codec=DEFAULT_CODEC,
@@ -384,7 +384,7 @@ class Machine:
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            if self._store.members.excludes(self._store.identity):  # as in `server.node_runner`
+            if self._store.member.members.excludes(self._store.member.identity):  # as in `server.node_runner`
                 raise removed(self.address)
             self.node.recover()
             cluster.observer.stepped(self)
@@ -443,7 +443,7 @@ class Machine:
         if snapshots._incoming is not None:
             snapshots._incoming.file.close()
         node.scrubber.close()
-        node.store._db.close()
+        node.store.file.db.close()
 
     def stop(self, failure: ReplidictError) -> None:
         """Stop the node with the error `failure`, as a real node would stop itself."""

@@ -546,7 +546,7 @@ class SimulatedTransport(Transport):
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
         connection.hellos[self.address] = self.hello
-        if not self._store.identity.cluster_id:
+        if not self._store.member.identity.cluster_id:
             self._network.refuse(connection, connection.other(self.address), "early", "it is not a member yet")
         elif node is None:
             self._parting.add(connection)

@@ -11,10 +11,11 @@ from replidict import RemovedError, ReplicatedDict
 from replidict.archive.node_files import SNAPSHOTS
 from replidict.node import backups
 from replidict.repair.files import DAMAGED, MEMBER
-from replidict.storage import journal, snapshot
+from replidict.storage import snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
-from replidict.storage.state_table import GATHER_ENTRIES
+from replidict.storage.state import journal
+from replidict.storage.state.state_table import GATHER_ENTRIES
 from replidict.version import LEVEL, OLDEST
 from tests.chaos.power.ledger import Ledger
 from tests.chaos.power.story import TIMEOUT, Story, wait_until_archived

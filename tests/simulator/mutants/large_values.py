@@ -1,11 +1,11 @@
-"""Mutants of large values, which are stored separately (see `storage.large_values`)."""
+"""Mutants of large values, which are stored separately (see `storage.state.large_values`)."""
 
 from __future__ import annotations
 
 from replidict.storage import schema
-from replidict.storage.large_values import LargeValues
 from replidict.storage.log import LogRow, ids
 from replidict.storage.schema import put
+from replidict.storage.state.large_values import LargeValues
 from tests.simulator import large_value_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

@@ -18,8 +18,10 @@ from replidict.raft import (
 from replidict.raft import replication as raft_replication
 from replidict.raft.peer import Peer, PeerProgress
 from replidict.raft.state import Role
-from replidict.storage import schema, state_table, store
+from replidict.storage import schema, store
 from replidict.storage.log import CachedLog
+from replidict.storage.member_record import MemberRecord
+from replidict.storage.state import state_table
 from tests.simulator import scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -143,10 +145,10 @@ def own_vote_on_disk_first() -> Replacements:
 def keep_the_vote() -> Replacements:
     """Term and vote are only kept in memory, so after a restart the node may vote again."""
 
-    def set_vote(self: store.Store, term: int, voted_for: str | None) -> None:
+    def set_vote(self: MemberRecord, term: int, voted_for: str | None) -> None:
         pass
 
-    yield store.Store, "set_vote", set_vote
+    yield MemberRecord, "set_vote", set_vote
 
 
 @mutant("E3", scenario=scenarios.a_leader_counts_what_it_has_stored)
@@ -169,13 +171,13 @@ def stop_at_a_failed_commit() -> Replacements:
         try:
             original(self, *arguments)
         except StorageError:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK")
-            self._failed = None
+            if self.file.db.in_transaction:
+                self.file.db.execute("ROLLBACK")
+            self.file.failure = None
             self.log.durable_index = self.log.last_index
             self.log.appended.clear()
             self.log.cut_from = None
-            self.term_pending = False
+            self.member.pending = False
 
     original = store.Store.commit
     yield store.Store, "commit", commit
@@ -185,24 +187,24 @@ def stop_at_a_failed_commit() -> Replacements:
 def state_and_index_in_one_transaction() -> Replacements:
     """The state table and its applied index are committed separately, so a crash in between makes them inconsistent."""
 
-    def move_on(self: store.Store, applied: schema.Applied) -> None:
+    def put_applied(self: store.Store, applied: schema.Applied) -> None:
         original(self, applied)
         rows = self.applied
-        self._db.execute("DELETE FROM fact WHERE name = 'applied'")
+        self.file.db.execute("DELETE FROM fact WHERE name = 'applied'")
         before = getattr(self, "_applied_before", schema.Applied())
-        self._put_metadata(applied=before)
-        self._db.execute("COMMIT")
-        self._db.execute("BEGIN IMMEDIATE")
-        self._put_metadata(applied=rows)
+        self.file.put_metadata(applied=before)
+        self.file.db.execute("COMMIT")
+        self.file.db.execute("BEGIN IMMEDIATE")
+        self.file.put_metadata(applied=rows)
         self._applied_before = rows  # type: ignore[attr-defined]
 
     def init(self: store.Store, *arguments: Any, **options: Any) -> None:
         original_init(self, *arguments, **options)
         self._applied_before = self.applied  # type: ignore[attr-defined]
 
-    original = store.Store._move_on
+    original = store.Store._put_applied
     original_init = store.Store.__init__
-    yield store.Store, "_move_on", move_on
+    yield store.Store, "_put_applied", put_applied
     yield store.Store, "__init__", init
 
 
@@ -272,8 +274,8 @@ def check_a_snapshot() -> Replacements:
     """A snapshot that was damaged in transit is installed."""
 
     def restart(self: engine.Engine, loaded: None) -> None:
-        with self.store.errors("read"):
-            original(self, state_table.load_state(self.store._db, self.store.applied))
+        with self.store.file.errors("read"):
+            original(self, state_table.load_state(self.store.file.db, self.store.applied))
 
     original = engine.Engine._restart_from_snapshot
     yield install_snapshot, "_loaded", lambda checking, message: None

@@ -68,8 +68,8 @@ def members_before_the_state() -> Replacements:
 
     def flush(self: store.Store) -> None:
         while self.table.behind:
-            with self.errors("write"), self._transaction():
-                self._move_on(self.table.write_large_step())
+            with self.file.errors("write"), self.file.transaction():
+                self._put_applied(self.table.write_large_step())
             self.table.written()
 
     yield store.Store, "flush", flush

@@ -14,7 +14,7 @@ from replidict.node.founder_check import FounderCheck
 from replidict.raft.elections import Elections
 from replidict.server import peer_lists
 from replidict.storage.directory import founded_by
-from replidict.storage.store import Store
+from replidict.storage.member_record import MemberRecord
 from tests.simulator import peer_list_scenarios as stories
 from tests.simulator.mutants.mutant import Replacements
 from tests.simulator.peer_lists import Site
@@ -184,25 +184,29 @@ def apart_from_other_reasons_to_abstain() -> Replacements:
 @mutant(stories.a_typo_is_corrected)
 def take_a_corrected_list() -> Replacements:
     "A typo is permanent."
-    yield Store, "has_promised_nothing", False
+    yield MemberRecord, "has_promised_nothing", False
 
 
 @mutant(stories.a_founder_that_has_voted_gets_another_list)
 def no_correction_after_a_vote() -> Replacements:
     "A node takes its vote to another cluster."
-    yield Store, "has_promised_nothing", Store.is_empty_founder
+    yield MemberRecord, "has_promised_nothing", MemberRecord.is_empty_founder
 
 
 @mutant(stories.a_node_that_has_joined_gets_a_list)
 def no_correction_of_later_members() -> Replacements:
     "A node that has just joined founds a second cluster."
-    yield Store, "is_empty_founder", property(lambda self: self.members.autopilot is None and not self.log.last_index)
+    yield (
+        MemberRecord,
+        "is_empty_founder",
+        property(lambda self: self.members.autopilot is None and not self._log.last_index),
+    )
 
 
 @mutant(stories.a_founder_with_discover_gets_a_list)
 def no_correction_with_discover() -> Replacements:
     "A founder with `discover=` breaks its promise."
-    yield Store, "is_empty_founder", property(lambda self: self.members.index == 0 and not self.log.last_index)
+    yield MemberRecord, "is_empty_founder", property(lambda self: self.members.index == 0 and not self._log.last_index)
 
 
 @mutant(stories.a_list_is_removed)
@@ -215,18 +219,22 @@ def no_list_is_no_correction() -> Replacements:
 @mutant(stories.a_typo_is_corrected)
 def keep_the_node_id() -> Replacements:
     "The founders that have met this node take it for one that has lost its disk."
-    begin_anew = Store.begin_anew
-    yield Store, "begin_anew", lambda self, own, beginning: begin_anew(self, own, founded_by(beginning.members.voters))
+    begin_anew = MemberRecord.begin_anew
+    yield (
+        MemberRecord,
+        "begin_anew",
+        lambda self, own, beginning: begin_anew(self, own, founded_by(beginning.members.voters)),
+    )
 
 
 @mutant(stories.one_of_two_acquaintances_is_emptied)
 def forget_the_old_pins() -> Replacements:
     "A node refuses a founder of its new cluster, because it met another node at that address under the old list."
-    begin_anew = Store.begin_anew
+    begin_anew = MemberRecord.begin_anew
 
     def with_pins(self, own, beginning):
         node_ids = self.pins.node_ids
         begin_anew(self, own, beginning)
-        self._put_metadata(pins=replace(self.pins, node_ids=node_ids))
+        self._file.put_metadata(pins=replace(self.pins, node_ids=node_ids))
 
-    yield Store, "begin_anew", with_pins
+    yield MemberRecord, "begin_anew", with_pins

@@ -21,18 +21,18 @@ from replidict.machine.state_machine import LoadedState, ReplacedState
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
-from replidict.storage.journal import Overwrites, RowJournal, is_short_overwrite, read_journal
-from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
+from replidict.storage.node_file import NodeFile
 from replidict.storage.schema import (
     PAGE_ROWS,
     Damage,
-    FileFormat,
     checked,
     named_row_crc,
     numbered_row_crc,
     put,
     state_crc,
 )
+from replidict.storage.state.journal import Overwrites, RowJournal, is_short_overwrite, read_journal
+from replidict.storage.state.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #
@@ -91,6 +91,10 @@ class Edits(msgspec.Struct, array_like=True):
             edits = getattr(self, field)
             for start in range(0, len(edits), size):
                 yield Edits(**{field: edits[start : start + size]})
+
+    def first(self, count: int) -> Edits:
+        """Return the first piece of at most `count` edits."""
+        return next(self.pieces(count))
 
     def drop(self, count: int) -> None:
         """Forget the first `count` edits, in the order of `pieces`."""
@@ -182,11 +186,10 @@ class StateTable:
     """The tables `state`, `session` and `kept`, and the changes that are not written to them yet. Only the node's
     thread uses this class."""
 
-    def __init__(self, connection: sqlite3.Connection, file_format: FileFormat, large: LargeValues) -> None:
-        self._db = connection
-        self._format = file_format
+    def __init__(self, file: NodeFile, large: LargeValues) -> None:
+        self._file = file
         self._large = large
-        self.journal = RowJournal(connection, file_format)
+        self.journal = RowJournal(file)
         self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
         self._rows = 0  # number of changed rows in `_gathered`
         self.bytes_behind = 0  # their size in bytes
@@ -199,13 +202,11 @@ class StateTable:
         """The size limit of the buffer. A node that is short of memory lowers it."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
-        self.unfinished = unfinished(connection)
+        self.unfinished = unfinished(file.db)
         """The edits that the last step has only recorded. The owner must make them."""
         self.leftover = Edits()
         """The deletions that the owner has yet to make, whenever it has time."""
         self._recorded_names: set[str] = set()  # the names in the metadata `unfinished`
-        self.fits: Callable[[int], bool] = lambda pages: True
-        """Returns whether the disk has room for a transaction that changes this many pages."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
 
@@ -328,7 +329,7 @@ class StateTable:
         return count, len(pages)
 
     def _write(self, changes: Changes) -> None:
-        db = self._db
+        db = self._file.db
         if changes.cleared:
             keep_alive()
             db.execute("DELETE FROM state")
@@ -349,15 +350,15 @@ class StateTable:
         if self._large.waiting or self._large.referring:
             puts = self._large.follow(changes, chain(last, paced(removed)), puts)
         if changes.system_rows:
-            self._format.upgrade_to(2)
+            self._file.format.upgrade_to(2)
         names = [name for name, data in changes.system_rows.items() if data is None]
         edits = Edits(removed, [], names, self._large.released)
         self._large.released = []
         leftover = self.leftover
         at_once = DELETE_AT_ONCE * (1 if len(leftover) < len(edits) else BESIDE_LEFTOVER)
         rows = min(len(edits), at_once) + len(puts)
-        may_record = rows > PIECE_ROWS and self._format.level >= 3
-        too_full = may_record and not self.fits(rows * ROW_PAGES)
+        may_record = rows > PIECE_ROWS and self._file.format.level >= 3
+        too_full = may_record and not self._file.space.fits(rows * ROW_PAGES)
         if too_full:
             # New rows are added at the end of the table, so they change few pages.
             (end,) = db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
@@ -387,9 +388,9 @@ class StateTable:
             keep_alive()
             data = zlib.compress(encode_large(edits), zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION)
             keep_alive()
-            self._db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
+            self._file.db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
         else:
-            self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
+            self._file.db.execute("DELETE FROM fact WHERE name = 'unfinished'")
 
 
 def _pages(changes: Changes, has_journal: bool) -> set[int]:

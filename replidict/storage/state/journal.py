@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterable
+from collections.abc import Container, Generator, Iterable
 from contextlib import closing
 from typing import NamedTuple
 
@@ -32,7 +32,8 @@ from replidict.machine.leases import DEADLINE_ROW
 from replidict.machine.outcomes import KeyChange
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.storage import schema
-from replidict.storage.schema import PAGE_ROWS, Damage, FileFormat, checked, named_row_crc, put, state_crc
+from replidict.storage.node_file import NodeFile
+from replidict.storage.schema import PAGE_ROWS, Damage, checked, named_row_crc, put, state_crc
 
 JOURNAL_LEVEL = 7
 
@@ -209,13 +210,11 @@ class _Merge(NamedTuple):
 class RowJournal:
     """The journal of a running node. Only the node's thread uses it, and it writes in the caller's transactions."""
 
-    def __init__(self, connection: sqlite3.Connection, file_format: FileFormat) -> None:
-        self._db = connection
-        self._format = file_format
+    def __init__(self, file: NodeFile) -> None:
+        self._file = file
+        self._db = file.db
         self.keys = 0
         """How many keys the state table has. The owner keeps this up to date."""
-        self.disk_is_tight: Callable[[], bool] = lambda: False
-        """Returns whether the disk is nearly full (rule 5)."""
         self.is_memory_short = False
         """Set by the owner while the node is nearly out of memory. The journal is then merged, and stays empty."""
         self._forget()
@@ -253,10 +252,10 @@ class RowJournal:
         """Whether the dict should have a journal, and that is smaller than so many times the size for a merge."""
         return (
             self.keys >= LARGE_KEYS
-            and self._format.level >= JOURNAL_LEVEL
+            and self._file.format.level >= JOURNAL_LEVEL
             and self.rows < times_due * min(self.keys * DUE_SHARE, DUE_ROWS)
             and self._bytes < times_due * DUE_BYTES
-            and not self.disk_is_tight()
+            and not self._file.space.nearly_full
             and not self.is_memory_short
         )
 

@@ -1,0 +1,185 @@
+"""What a node stores about its place in the cluster: its identity, its vote, and what it knows of the other members.
+
+The methods whose names begin with `set_` only change memory. `Store.commit` writes those changes, in one transaction
+with the new log entries. `pin`, `move`, `save_promises`, `enter` and `begin_anew` write at once, and raise
+`StorageError` if that fails.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from replidict.protocol.discovery_messages import Promises
+from replidict.protocol.member_names import MOVING_LEVEL
+from replidict.protocol.peer_messages import Acknowledged
+from replidict.storage import schema
+from replidict.storage.directory import InitialState, write_initial_metadata
+from replidict.storage.log import CachedLog
+from replidict.storage.node_file import NodeFile
+
+
+class MemberRecord:
+    """A node's identity, vote, configuration, pins and promises. Only the node's thread changes them."""
+
+    def __init__(self, file: NodeFile, metadata: dict[str, Any], log: CachedLog) -> None:
+        """`metadata` was read from `file`. Raises `StorageError` if it contradicts itself or the log."""
+        self._file = file
+        self._log = log
+        self.identity: schema.Identity = metadata["identity"]
+        self.vote: schema.Vote = metadata["vote"]
+        self.members: schema.Members = metadata["members"]
+        """The most recent configuration that is known to be committed."""
+        self.pins: schema.Pins = metadata["pins"]
+        """Other threads read this, so it is replaced, never changed."""
+        self.recovered: schema.Recovered | None = metadata.get("recovered")
+        self.joined_at: int = metadata.get("joined_at", 0)
+        """How long the log was when this node joined. 0 for a founder, and for a node that joined before 0.5.0."""
+        self.promises: Promises | None = metadata.get("promises")
+        """None once the node is a member."""
+        self.pending = False
+        """Whether the vote, the configuration or the pins have changed and are not on disk yet."""
+
+        has_cluster = bool(self.identity.cluster_id)
+        has_promises = self.promises is not None
+        if has_cluster == has_promises:
+            raise file.broken("it must have either a cluster or the fact 'promises'")
+        if self.term < log.last_term:
+            raise file.broken(f"its term {self.term} is below the last log entry's {log.last_term}")
+
+    # -- the vote ---------------------------------------------------------------------------------------------------
+
+    @property
+    def term(self) -> int:
+        """The current term (figure 2, `currentTerm`)."""
+        return self.vote.term
+
+    @property
+    def voted_for(self) -> str | None:
+        """The address that this node voted for in the current term (figure 2, `votedFor`)."""
+        return self.vote.voted_for
+
+    def set_vote(self, term: int, voted_for: str | None) -> None:
+        """Set the term and the vote."""
+        if term != self.vote.term or voted_for != self.vote.voted_for:
+            assert term >= self.vote.term, "the term never goes back"
+            self.vote = schema.Vote(term, voted_for, self.vote.cuts)
+            self.pending = True
+
+    def count_cut(self) -> None:
+        """Count that the end of the log is cut off. Otherwise, the high-water mark would take that for lost entries."""
+        self.vote = replace(self.vote, cuts=self.vote.cuts + 1)
+        self.pending = True
+
+    # -- the other members ------------------------------------------------------------------------------------------
+
+    def set_members(self, members: schema.Members) -> None:
+        """Set the configuration, which must be committed, and forget the pins of removed members."""
+        removed = self.members.known_ids() - members.known_ids()
+        listed = {*members.voters, *members.learners}
+        self.members = members
+        pins = self.pins
+        self._set_pins(
+            # A node that joins later at the address of a removed member has another id.
+            node_ids={name: node_id for name, node_id in pins.node_ids.items() if name in listed},
+            addresses={node_id: each for node_id, each in pins.addresses.items() if node_id not in removed},
+            acknowledged={node_id: each for node_id, each in pins.acknowledged.items() if node_id not in removed},
+        )
+
+    def set_address(self, node_id: str, address: str) -> None:
+        """Set the address of another member. The most recently set address comes last in `pins.addresses`."""
+        others = {other: each for other, each in self.pins.addresses.items() if other != node_id}
+        self._set_pins(addresses={**others, node_id: address})
+
+    def set_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
+        """Set what another member is known to have stored."""
+        self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
+
+    def _set_pins(self, **changes: object) -> None:
+        self.pins = replace(self.pins, **changes)
+        self.pending = True
+
+    def pin(self, address: str, node_id: str) -> str | None:
+        """Write the id of the node at an address. Returns an error message if another node was seen there before."""
+        known = self.pins.node_ids.get(address)
+        if known == node_id:
+            return None
+        if known is not None:
+            return schema.another_node(address, known, node_id)
+        self.pins = replace(self.pins, node_ids={**self.pins.node_ids, address: node_id})
+        with self._file.writing(), self._file.transaction():
+            self._file.put_metadata(pins=self.pins)
+        return None
+
+    # -- this node's address ----------------------------------------------------------------------------------------
+
+    @property
+    def may_move(self) -> bool:
+        """Whether the other members will recognize this node at another address."""
+        if self.promises is not None:  # it is not a member yet
+            return True
+        members = self.members
+        # The first node of a restored or recovered cluster has no peers, so it need not have run with `discover`.
+        is_alone = len(members.voters) == 1 and not members.learners
+        if not is_alone and members.autopilot is None:
+            return False
+        if self.identity.node_id not in members.known_ids():
+            return False
+        if self._file.format.level >= MOVING_LEVEL:
+            return True
+        # The level may only seem too low: a new cluster needs a moment to raise it, and a node that has joined needs a
+        # moment to learn it. Such a node need not wait, unless it has met an older release.
+        has_learned_level = 0 < self.joined_at <= self._log.last_index
+        return not has_learned_level and not self.pins.met_older
+
+    def move(self, address: str) -> None:
+        """Write that this node has another address. An older release would take a moved member for a removed one, so it
+        can no longer open the file."""
+        identity = replace(self.identity, address=address)
+        with self._file.writing(), self._file.transaction():
+            self._file.put_metadata(identity=identity)
+            if self.promises is None:
+                self._file.format.upgrade_to(MOVING_LEVEL)
+        self.identity = identity
+
+    # -- becoming a member ------------------------------------------------------------------------------------------
+
+    def save_promises(self, promises: Promises) -> None:
+        """Write the promises of a node that is not a member yet."""
+        with self._file.writing(), self._file.transaction():
+            self._file.put_metadata(promises=promises)
+        self.promises = promises
+
+    def enter(self, identity: schema.Identity, members: schema.Members) -> None:
+        """Write that this node has become a member of a cluster."""
+        with self._file.writing(), self._file.transaction():
+            self._file.put_metadata(identity=identity, members=members, joined_at=members.index)
+            self._file.db.execute("DELETE FROM fact WHERE name = 'promises'")
+        self.identity = identity
+        self.members = members
+        self.promises = None
+        self.joined_at = members.index
+
+    @property
+    def is_empty_founder(self) -> bool:
+        """Whether this node was created with `peers=`, still has those members, and has never had a log entry."""
+        members = self.members
+        has_first_members = members.index == 0 and len(members.voters) > 1
+        return has_first_members and members.autopilot is None and self._log.last_index == 0
+
+    @property
+    def has_promised_nothing(self) -> bool:
+        """Whether this is an empty founder that has never voted, so that no other node counts on it."""
+        return self.is_empty_founder and self.term == 0
+
+    def begin_anew(self, address: str, beginning: InitialState) -> None:
+        """Write that this node, which has promised nothing, belongs to another cluster."""
+        db = self._file.db
+        with self._file.writing(), self._file.transaction():
+            write_initial_metadata(db, address, beginning)
+            metadata = schema.read_metadata(schema.metadata_rows(db))
+        self.identity = metadata["identity"]
+        self.members = metadata["members"]
+        self.pins = metadata["pins"]
+        self.joined_at = beginning.members.index
