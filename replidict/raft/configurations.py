@@ -60,12 +60,16 @@ class MemberSet:
     @cached_property
     def standbys(self) -> frozenset[str]:
         """The learners that become voters only when the cluster needs one (see `raft.discovery.autopilot`)."""
-        return frozenset() if self.autopilot is None else self.learners - self.readers
+        if self.autopilot is None:
+            return frozenset()
+        return self.learners - self.readers
 
     @property
     def changes(self) -> tuple[MemberChange, ...]:
         """The most recent automatic changes, oldest first."""
-        return () if self.autopilot is None else tuple(self.autopilot.changes)
+        if self.autopilot is None:
+            return ()
+        return tuple(self.autopilot.changes)
 
     @property
     def all(self) -> frozenset[str]:
@@ -79,8 +83,11 @@ class MemberSet:
     @cached_property
     def identities(self) -> dict[str, str]:
         """The known node ids by name, including those of forgotten members."""
-        forgotten = [] if self.autopilot is None else self.autopilot.forgotten
-        return {**{each.address: each.node_id for each in forgotten}, **self.node_ids}
+        node_ids = {}
+        if self.autopilot is not None:
+            node_ids = {member.address: member.node_id for member in self.autopilot.forgotten}
+        node_ids.update(self.node_ids)
+        return node_ids
 
     def is_majority(self, addresses: Iterable[str]) -> bool:
         """Whether `addresses` include more than half of the voters."""
@@ -89,6 +96,14 @@ class MemberSet:
     def has_forgotten(self, node_id: str) -> bool:
         """Whether the node with this id was removed only because it was silent, so that it may come back."""
         return self.autopilot is not None and self.autopilot.find_forgotten(node_id) is not None
+
+    def promoted(self, address: str) -> Self:
+        """Return this configuration with a learner turned into a voter."""
+        return replace(self, voters=self.voters | {address}, learners=self.learners - {address})
+
+    def demoted(self, address: str) -> Self:
+        """Return this configuration with a voter turned into a learner."""
+        return replace(self, voters=self.voters - {address}, learners=self.learners | {address})
 
     def without(self, address: str) -> Self:
         """Return this configuration without any record of the node at `address`."""
@@ -106,19 +121,27 @@ class MemberSet:
         that has the name gets another one, so that it can still come back."""
         if self.autopilot is None:
             return self
-        forgotten = [
-            msgspec.structs.replace(each, address=with_id(name, each.node_id)) if each.address == name else each
-            for each in self.autopilot.forgotten
-            if each.node_id != node_id
-        ]
-        return replace(self, autopilot=msgspec.structs.replace(self.autopilot, forgotten=forgotten))
+        forgotten = []
+        for member in self.autopilot.forgotten:
+            if member.node_id == node_id:
+                continue  # this is the node that joins
+            if member.address == name:
+                new_name = with_id(name, member.node_id)
+                forgotten.append(msgspec.structs.replace(member, address=new_name))
+            else:
+                forgotten.append(member)
+        autopilot = msgspec.structs.replace(self.autopilot, forgotten=forgotten)
+        return replace(self, autopilot=autopilot)
 
     def configuration(self) -> Configuration:
         """Return this configuration as a command for the log."""
-        members = sorted(self.voters), sorted(self.learners), dict(self.node_ids), sorted(self.readers)
+        voters = sorted(self.voters)
+        learners = sorted(self.learners)
+        node_ids = dict(self.node_ids)
+        readers = sorted(self.readers)
         if self.autopilot is None:
-            return Configuration(*members)
-        return cmd.AutopilotConfiguration(*members, autopilot=self.autopilot)
+            return Configuration(voters, learners, node_ids, readers)
+        return cmd.AutopilotConfiguration(voters, learners, node_ids, readers, autopilot=self.autopilot)
 
     def stored(self) -> schema.Members:
         """Return this configuration as a record for the disk."""
@@ -138,30 +161,39 @@ class Configurations:
     @property
     def addresses(self) -> frozenset[str]:
         """The addresses of all members in any of these configurations. This node accepts their messages (rule 2)."""
-        return frozenset().union(*(members.all for members in self._known))
+        return frozenset(address for members in self._known for address in members.all)
 
     def identity(self, address: str) -> str | None:
         """Return the id of the node at this address, according to the latest configuration that includes the address.
         Returns None if the id is unknown."""
-        latest = next((members for members in reversed(self._known) if address in members.all), self.current)
-        return latest.node_ids.get(address)
+        for members in reversed(self._known):
+            if address in members.all:
+                return members.node_ids.get(address)
+        return self.current.node_ids.get(address)
 
     def name_of(self, node_id: str) -> str | None:
         """Return the name of the member with this id, or None if there is none whose messages this node accepts."""
-        names = (
-            name for members in reversed(self._known) for name, known in members.node_ids.items() if known == node_id
-        )
-        name = next(names, None)
-        return name if name is not None and self.identity(name) == node_id else None
+        for members in reversed(self._known):
+            for name, known_id in members.node_ids.items():
+                if known_id == node_id:
+                    # A later configuration may have given the name to another node.
+                    return name if self.identity(name) == node_id else None
+        return None
 
     def own_name(self, node_id: str) -> str | None:
-        """Like `name_of`, but a forgotten member has a name, too. It gets another one if its own is given away."""
-        known = (each for members in reversed(self._known) for each in members.identities.items())
-        return next((name for name, other in known if other == node_id), None)
+        """Return the latest name of the node with this id, even if it is a forgotten member. None if it has none."""
+        for members in reversed(self._known):
+            for name, known_id in members.identities.items():
+                if known_id == node_id:
+                    return name
+        return None
 
     def committed(self, commit_index: int) -> MemberSet:
         """The last configuration known to be committed."""
-        return next((members for members in reversed(self._known) if members.index <= commit_index), self._known[0])
+        for members in reversed(self._known):
+            if members.index <= commit_index:
+                return members
+        return self._known[0]  # it was adopted before this node's log had its entry (rule 4)
 
     def note(self, entries: Iterable[Entry]) -> bool:
         """Add any configurations found in new log entries. Returns whether there were any."""
@@ -177,16 +209,18 @@ class Configurations:
     def cut(self, index: int) -> bool:
         """Drop the configurations at `index` and above, whose entries were truncated. Returns whether there were
         any."""
-        before = len(self._known)
-        self._known = [self._known[0], *(m for m in self._known[1:] if m.index < index)]
+        applied, *later = self._known
+        kept = [members for members in later if members.index < index]
+        self._known = [applied, *kept]
         self.current = self._known[-1]
-        return len(self._known) != before
+        return len(kept) < len(later)
 
     def adopt(self, committed: MemberSet, commit_index: int) -> bool:
         """Adopt a configuration that another member knows to be committed (rule 4). Returns whether it was new."""
         if committed.index <= self.committed(commit_index).index:
             return False
-        self._known = [committed, *(members for members in self._known if members.index > committed.index)]
+        later = [members for members in self._known if members.index > committed.index]
+        self._known = [committed, *later]
         self.current = self._known[-1]
         return True
 
@@ -199,7 +233,11 @@ class Configurations:
 
         Returns the newly applied configuration, or None if the applied one has not changed.
         """
-        if len(self._known) == 1 or (applied := self.committed(index)) is self._known[0]:
+        if len(self._known) == 1:
             return None
-        del self._known[: self._known.index(applied)]
+        applied = self.committed(index)
+        if applied is self._known[0]:
+            return None
+        position = self._known.index(applied)
+        del self._known[:position]
         return applied

@@ -127,10 +127,14 @@ class DigestComparison:
         """Leader: return the latest digest if it is time to ask this peer for its own at the same index, otherwise
         None."""
         latest = self.latest
-        now = self._state.clock()
-        asked, at = self._asked.get(peer, (0, 0.0))
-        if latest is None or (asked == latest.index and now - at < INTERVAL):
+        if latest is None:
             return None
+        if peer.digest is not None and peer.digest.index >= latest.index:
+            return None  # the peer has answered
+        now = self._state.clock()
+        asked_index, asked_at = self._asked.get(peer, (0, 0.0))
+        if asked_index == latest.index and now - asked_at < INTERVAL:
+            return None  # its answer may still come
         self._asked[peer] = (latest.index, now)
         return latest
 

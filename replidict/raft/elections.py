@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from math import inf
+from typing import NamedTuple
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
@@ -44,6 +45,15 @@ from replidict.storage.directory import supersede
 logger = Logger(__name__)
 
 
+class _Ballot(NamedTuple):
+    """What a node has asked the voters for."""
+
+    pre: bool
+    """Whether it is only a pre-vote."""
+    term: int
+    """The term that the node wants to lead."""
+
+
 class Elections:
     """Runs leader elections. Only this class changes the role, term and vote."""
 
@@ -62,21 +72,19 @@ class Elections:
         self._on_role_change = on_role_change
         self._level = level
         self._votes: set[str] = set()
-        self._asked = (False, 0)  # the election that `_votes` belong to: (is a pre-vote, proposed term)
-        self._heard_leader_at = state.clock() if self._has_others() else -inf
+        self._ballot: _Ballot | None = None  # what `_votes` were given for
+        self._heard_leader_at = -inf
         self._led_at: float | None = None
         self._abstain_until = -inf
         self.is_held_back = False
         """Set while this founder must not found its cluster. It is independent of `abstain`, so neither lifts the
         other."""
         self._hurried_until = -inf
-        self._busy_at = -inf
-        self._deadline = state.clock()
-        if self._has_others():
+        self._busy_at = -inf  # when this node was last too busy to read messages
+        self._deadline = state.clock()  # of the election timer
+        if not state.is_only_voter:
+            self._heard_leader_at = state.clock()  # refuse votes for one election timeout after startup (rule 5)
             self._restart_timer()
-
-    def _has_others(self) -> bool:
-        return self._state.members.voters != {self._state.address}
 
     @property
     def _hurried(self) -> bool:
@@ -87,28 +95,34 @@ class Elections:
         return self._state.clock() < self._hurried_until
 
     def _restart_timer(self) -> None:
+        """Set the election timer to a random time between one and two timeouts from now (5.2)."""
         state = self._state
-        wait = state.options.heartbeat if self._hurried else state.options.election_timeout
-        self._deadline = state.clock() + wait * (1 + state.rng.random())
+        timeout = state.options.heartbeat if self._hurried else state.options.election_timeout
+        self._deadline = state.clock() + timeout * (1 + state.rng.random())
 
     def _become(self, role: Role, term: int, leader: str | None, voted_for: str | None = None) -> None:
         """Set role, term, leader and vote. Term and vote are written to disk with the next commit."""
         state = self._state
-        before = (state.role, state.term, state.leader)
+        old_role = state.role
+        old_term = state.term
+        old_leader = state.leader
         if term != state.term or voted_for is not None:
             state.term = term
             state.voted_for = voted_for
             state.store.member.set_vote(term, voted_for)
         state.role = role
         state.leader = leader
-        if (role, term, leader) != before:
+        if (role, term, leader) != (old_role, old_term, old_leader):
             logger.debug("%s: %s of term %d, leader %s", state.own_address, role.value, term, leader)
-        if role is not before[0]:
-            if before[0] is LEADER and (pause := self._pause()):
-                logger.warning("%s: no longer the leader of term %d: %s", state.own_address, before[1], pause)
-            self._on_role_change()
+        if role is old_role:
+            return
+        if old_role is LEADER:
+            pause = self._describe_pause()
+            if pause:
+                logger.warning("%s: no longer the leader of term %d: %s", state.own_address, old_term, pause)
+        self._on_role_change()
 
-    def _pause(self) -> str | None:
+    def _describe_pause(self) -> str | None:
         """Describe the pause of this process that has cost it the leadership, if there was one. Replies that arrived
         before the pause may keep a leader in office for another election timeout."""
         timeout = self._state.options.election_timeout
@@ -157,7 +171,8 @@ class Elections:
         self.step_down(state.term)
         self._heard_leader_at = -inf
         self._hurried_until = now + state.options.election_timeout
-        self._deadline = now + state.options.heartbeat / 2 * state.rng.random()
+        longest_wait = state.options.heartbeat / 2
+        self._deadline = now + longest_wait * state.rng.random()
 
     def next_deadline(self) -> float:
         """Return the time at which to call `tick` again, on this node's clock."""
@@ -167,35 +182,45 @@ class Elections:
 
     def tick(self) -> None:
         """Start an election if the timer has expired. A leader steps down if it has lost its majority (rule 6)."""
-        state = self._state
-        now = state.clock()
-        if state.is_leader:
+        now = self._state.clock()
+        if self._state.is_leader:
             self._led_at = now
-            since = now - state.options.election_timeout
-            heard = {peer.address for peer in state.peers.values() if peer.heard_at > since}
-            if self._busy_at <= since and not state.members.is_majority({state.address} | heard):
-                if self._pause() is None:  # otherwise, `_become` logs the true cause
-                    text = "%s: no majority answers: no longer the leader of term %d"
-                    logger.warning(text, state.own_address, state.term)
-                self.step_down(state.term)
+            self._check_quorum(now)
         elif now >= self._deadline:
-            # If the pre-vote fails, try again soon: perhaps the others have not noticed yet that the leader is gone.
-            # Frequent pre-votes do no harm, because they don't change any node's term.
-            self._deadline = now + state.options.heartbeat * (1 + state.rng.random())
-            if state.leader is not None:
-                self.step_down(state.term)  # forget the leader, because it has gone silent
-            if self.abstains:
-                return
-            if state.address in state.members.voters | state.committed_members.voters:
-                if self._has_others():
-                    self._request_votes(pre=True)
-                else:
-                    self._become_candidate(transfer=False)
+            self._on_timer_expired(now)
+
+    def _check_quorum(self, now: float) -> None:
+        """Leader: step down if no majority has answered within the last election timeout (rule 6)."""
+        state = self._state
+        since = now - state.options.election_timeout
+        if self._busy_at > since:
+            return  # this node may not have read the answers yet
+        heard = {peer.address for peer in state.peers.values() if peer.heard_at > since}
+        if state.members.is_majority({state.address} | heard):
+            return
+        if self._describe_pause() is None:  # otherwise, `_become` logs the true cause
+            logger.warning("%s: no majority answers: no longer the leader of term %d", state.own_address, state.term)
+        self.step_down(state.term)
+
+    def _on_timer_expired(self, now: float) -> None:
+        """Forget the leader, which has gone silent, and stand for election if this node may."""
+        state = self._state
+        # If the pre-vote fails, try again soon: perhaps the others have not noticed yet that the leader is gone.
+        # Frequent pre-votes do no harm, because they don't change any node's term.
+        self._deadline = now + state.options.heartbeat * (1 + state.rng.random())
+        if state.leader is not None:
+            self.step_down(state.term)
+        if self.abstains or not state.may_be_voter:  # rules 7 and 3
+            return
+        if state.is_only_voter:
+            self._become_candidate(transfer=False)
+        else:
+            self._request_votes(pre=True)
 
     def step_down(self, term: int, leader: str | None = None) -> None:
         """Become a follower in `term`, which must not be lower than the current term."""
         self._become(Role.FOLLOWER, term, leader)
-        self._asked = (False, 0)  # ignore votes that are still in flight
+        self._ballot = None  # ignore votes that are still in flight
 
     def see_term(self, term: int) -> None:
         """Become a follower if `term` is higher than the current one (figure 2, rules for all servers)."""
@@ -205,15 +230,17 @@ class Elections:
     # -- candidates -------------------------------------------------------------------------------------------------
 
     def _request_votes(self, *, pre: bool, transfer: bool = False) -> None:
+        """Ask the other voters for their votes in this term or, with `pre`, for their pre-votes for the next one."""
         state = self._state
+        wanted_term = state.term + 1 if pre else state.term
+        self._ballot = _Ballot(pre, wanted_term)
         self._votes = {state.address}
-        self._asked = (pre, state.term + pre)
-        log = state.log
-        request = RequestVote(state.term, log.last_index, log.last_term, pre, transfer)
+        request = RequestVote(state.term, state.log.last_index, state.log.last_term, pre, transfer)
         for address in sorted(state.members.voters - {state.address}):
             self._outbox.send(state.peers[address], request)
 
     def _become_candidate(self, *, transfer: bool) -> None:
+        """Start an election in the next term. `transfer` says that the leader has asked for it (rule 5)."""
         state = self._state
         self._become(Role.CANDIDATE, state.term + 1, None, voted_for=state.address)
         self._outbox.commit_and_send()  # rule 1
@@ -222,26 +249,31 @@ class Elections:
         self._count()
 
     def _count(self) -> None:
-        if self._state.members.is_majority(self._votes):
-            is_pre, _ = self._asked
-            if is_pre:
-                self._become_candidate(transfer=False)
-            else:
-                self._lead()
+        """If a majority has voted for this node, go on from the pre-vote to the election, or become the leader."""
+        if not self._state.members.is_majority(self._votes):
+            return
+        if self._ballot is not None and self._ballot.pre:
+            self._become_candidate(transfer=False)
+        else:
+            self._lead()
 
     def _lead(self) -> None:
+        """Become the leader, and append an entry of the new term. Its commit shows what else is committed (Raft 8)."""
         state = self._state
         self._become(Role.LEADER, state.term, state.address)
         logger.info("%s: leader of term %d", state.own_address, state.term)
-        # Raft 8: a leader learns what is committed by committing an entry of its own term. If the same term begins
-        # again after a rollback, the clock won't show the same microsecond.
-        first = cmd.encode(cmd.BeginTerm(f"{state.clock():.6f}"))
-        self._log.append(first if self._level() >= cmd.BEGIN_TERM_LEVEL else cmd.NO_OP)
+        if self._level() >= cmd.BEGIN_TERM_LEVEL:
+            # The id tells this term from one with the same number after a rollback, when the clock will differ.
+            term_id = f"{state.clock():.6f}"
+            self._log.append(cmd.encode(cmd.BeginTerm(term_id)))
+        else:
+            self._log.append(cmd.NO_OP)
 
     def on_vote_reply(self, peer: Peer, message: VoteReply) -> None:
         """Handle a reply to this node's request for a vote or a pre-vote (rules 3 and 4)."""
         self.see_term(message.term)
-        if message.granted and (message.pre, message.asked) == self._asked and not self._state.is_leader:
+        is_current = _Ballot(message.pre, message.asked) == self._ballot
+        if message.granted and is_current and not self._state.is_leader:
             self._votes.add(peer.address)
             self._count()
 
@@ -253,14 +285,15 @@ class Elections:
         asked = message.term + 1 if message.pre else message.term
         if not message.transfer and (self.leader_is_alive() or self.abstains):
             granted = False  # rules 5 and 7; don't adopt the candidate's term
-        else:
-            if not message.pre:
-                self.see_term(message.term)
+        elif message.pre:
             granted = self._may_vote(peer, message, asked)
-            if granted and not message.pre:
+            if granted and self._hurried:
+                self._restart_timer()  # two simultaneous candidates could split the vote
+        else:
+            self.see_term(message.term)
+            granted = self._may_vote(peer, message, asked)
+            if granted:
                 self._become(state.role, state.term, state.leader, voted_for=peer.address)
-            if granted and (not message.pre or self._hurried):
-                # postpone this node's own election: two simultaneous candidates could split the vote
                 self._restart_timer()
         self._outbox.send_after_commit(peer, VoteReply(state.term, granted, message.pre, asked))
 
@@ -272,7 +305,9 @@ class Elections:
     @property
     def led_at(self) -> float | None:
         """When this node last was the leader or heard from one. None if neither has happened since startup."""
-        return self._state.clock() if self._state.is_leader else self._led_at
+        if self._state.is_leader:
+            return self._state.clock()
+        return self._led_at
 
     def abstain(self, until: float) -> None:
         """Don't vote or stand for election before the time `until` (rule 7). Has no effect if this node has had a
@@ -282,18 +317,24 @@ class Elections:
     @property
     def abstains(self) -> bool:
         """Whether this node must not vote or stand for election at the moment (rule 7)."""
-        return self.led_at is None and (self.is_held_back or self._state.clock() < self._abstain_until)
+        if self.led_at is not None:
+            return False
+        return self.is_held_back or self._state.clock() < self._abstain_until
 
     def _may_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
+        """Whether this node may vote for `peer` as the leader of the term `asked` (rules 1 and 2)."""
         state = self._state
         log = state.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index):
             return False  # rule 2
         if message.pre:
             return asked > state.term
-        # With `discover`, the name for which this node has voted may have passed to another node since.
-        has_vote = state.voted_for == peer.address and state.members.autopilot is None
-        return asked == state.term and (state.voted_for is None or has_vote)
+        if asked != state.term:
+            return False
+        if state.voted_for is None:
+            return True
+        # A vote may be repeated, except with `discover`: there, the name may have passed to another node since.
+        return state.voted_for == peer.address and state.members.autopilot is None
 
     def on_timeout_now(self, peer: Peer, message: TimeoutNow) -> None:
         """Start an election, because the leader has asked this node to take over (thesis 3.10)."""
@@ -317,6 +358,13 @@ class Elections:
 #    in office that nobody answers, and keep its followers from replacing it.
 
 
+def empty_acknowledgement(state: RaftState, now: float, disk_full: bool) -> AppendReply:
+    """Return a reply that shows the leader that this follower is alive, and acknowledges no entry."""
+    return AppendReply(
+        term=state.term, success=True, match_index=0, stamp=now, disk_full=disk_full, fitness=state.fitness
+    )
+
+
 class KeepAlive:
     """The signs of life of a busy node."""
 
@@ -331,7 +379,7 @@ class KeepAlive:
     def __call__(self) -> None:
         """Send a sign of life, unless one was sent within the last half heartbeat."""
         state = self._state
-        now = self._state.clock()
+        now = state.clock()
         self.busy_since = min(self.busy_since, now)
         if now - self.busy_since >= state.options.election_timeout / 2:
             self._elections.on_busy()
@@ -341,15 +389,10 @@ class KeepAlive:
         if state.is_leader:
             for peer in list(state.peers.values()):
                 self._outbox.send(peer, ConfirmLeader(state.term, round=0))
-        elif (leader := state.leading_peer) is not None:
-            room = state.store.file.space.room  # `has_room` might use the disk
-            full = room is not None and room <= 0
-            self._outbox.send(
-                leader,
-                AppendReply(
-                    term=state.term, success=True, match_index=0, stamp=now, disk_full=full, fitness=state.fitness
-                ),
-            )
+        elif leader := state.leading_peer:
+            room = state.store.file.space.room  # as last measured, because `has_room` might use the disk
+            disk_full = room is not None and room <= 0
+            self._outbox.send(leader, empty_acknowledgement(state, now, disk_full))
 
 
 # -- leader death -----------------------------------------------------------------------------------------------------
@@ -387,7 +430,8 @@ class LeaderDeath:
     def on_refused(self, peer: Peer) -> None:
         """Called when a peer has closed its connection and no process listens at its address any more."""
         state = self._state
-        if self._closed == (state.leader, state.term) and peer.address == state.leader and not peer.connected:
+        has_closed_in_this_term = self._closed == (peer.address, state.term)
+        if peer.address == state.leader and has_closed_in_this_term and not peer.connected:  # rules 1 and 4
             self._elections.leader_died()
 
 
@@ -415,7 +459,8 @@ LEADERLESS_TIMEOUTS = 10
 """How many election timeouts a node waits for a leader before it stops (rule 2). In a running cluster, the leader
 contacts a restarted node long before that."""
 
-NOTICE_VALID = 5.0  # how long a notice is valid, in seconds
+NOTICE_VALID = 5.0
+"""How long a notice of the recovery is valid, in seconds (rule 4)."""
 
 
 class Superseded:
@@ -425,7 +470,7 @@ class Superseded:
         self._state = state
         self._elections = elections
         self._notified_at = -inf
-        self._since = -inf
+        self._waiting_since = -inf  # since when this node has had a valid notice and no leader (rule 2)
 
     def on_notice(self, notice: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.
@@ -438,22 +483,17 @@ class Superseded:
         led_at = self._elections.led_at
         timeout = state.options.election_timeout
         self._check_founder(notice)
-        if now - self._notified_at >= NOTICE_VALID or (led_at is not None and led_at >= self._since):
-            self._since = now
+        last_notice_has_expired = now - self._notified_at >= NOTICE_VALID
+        has_had_leader = led_at is not None and led_at >= self._waiting_since
+        if last_notice_has_expired or has_had_leader:
+            self._waiting_since = now
         self._notified_at = now
         self._elections.abstain(until=now + NOTICE_VALID)  # rule 3
         if led_at is not None and now - led_at < timeout:
-            text = (
-                f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
-                f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There "
-                f"are two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
-                f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
-                "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
-                "nodes of the old one"
-            )
+            text = self._describe_two_clusters(notice)
             state.log_throttle.log("recoveries", now, text, logging.ERROR)
             raise ReplidictError(text)
-        if now - self._since >= LEADERLESS_TIMEOUTS * timeout:
+        if now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout:
             note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
             raise RemovedError(
                 f"{state.own_address} was left behind: it has stopped, and must not be opened any more. {note}"
@@ -461,14 +501,26 @@ class Superseded:
         if led_at is None:
             self._elections.step_down(state.term)  # ignore votes that are still in flight
 
+    def _describe_two_clusters(self, notice: SupersedeRequest) -> str:
+        state = self._state
+        return (
+            f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
+            f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There "
+            f"are two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
+            f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
+            "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
+            "nodes of the old one"
+        )
+
     def _check_founder(self, notice: SupersedeRequest) -> None:
         """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
         state = self._state
         address = state.configurations.name_of(notice.node_id) or state.members.named(notice.address)
-        known = state.members.node_ids.get(address) or state.store.member.pins.node_ids.get(address)
-        is_member = address in state.members.all and known in (None, notice.node_id)
-        of_this = notice.cluster_id == state.store.member.identity.cluster_id
-        if not of_this or not (is_member or notice.index > state.members.index):
+        is_member = address in state.members.all and state.node_id_of(address) in (None, notice.node_id)
+        knows_newer_members = notice.index > state.members.index
+        is_same_cluster = notice.cluster_id == state.store.member.identity.cluster_id
+        is_trusted = is_same_cluster and (is_member or knows_newer_members)
+        if not is_trusted:
             raise ReplidictError(
                 f"{notice.founder} says that it was the node {notice.node_id} at {notice.address} of the cluster "
                 f"{notice.cluster_id}, when that lost its quorum: {state.own_address} knows no such member, and goes on"

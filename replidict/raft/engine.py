@@ -5,10 +5,9 @@ their `EngineListener`.
 
 Rules:
 
-1. A full step (`step`) handles timers, sends entries, commits to disk, sends the replies that depend on that commit,
-   and applies entries. A leader applies entries that a majority has already acknowledged even before it commits to
-   disk. No message that depends on this node's state is sent before that state is on disk. The short step (`replicate`)
-   does the same without the timers.
+1. A short step (`replicate`) sends entries, commits to disk, sends the replies that waited for that commit, and applies
+   entries. A full step (`step`) handles the timers first. No message that depends on this node's state is sent before
+   that state is on disk.
 2. A message with a higher term first makes this node a follower in that term (figure 2, rules for all servers). Each
    message handler does this itself, because there is an exception: sometimes a node has to ignore a `RequestVote` and
    its term (thesis 4.2.3).
@@ -205,55 +204,65 @@ class Engine:
     def replicate(self) -> None:
         """Take a short step: send, store, commit and apply entries. Raises `StorageError` when the node must stop."""
         state = self.state
-        replication = self.replication
-        advanced = self.needs_replication
+        has_news = self.needs_replication
         self.needs_replication = False
-        leads = state.role is LEADER
-        if leads:
-            if state.peers:
-                replication.send()
-            # Apply before the commit to disk, so that callers whose writes a majority has already acknowledged don't
-            # have to wait for that commit.
-            if advanced:
-                replication.advance_commit_index()
-                if state.last_applied < state.commit_index:
-                    self.apply()
-        began = self.clock()
-        if self.store.commit(state.commit_index):
-            self.handover.note_commit(self.clock() - began)
-        if self.outbox.held:
-            self.outbox.send_held()
-        # No follower can have acknowledged the entries that were just written to disk, because this step was the first
-        # to send them. So the commit index can only advance if something else has happened since the last step
-        # (`advanced`), or if this node is the only voter.
-        if leads and (advanced or not state.peers or state.configurations.current.voters == {state.address}):
+        if state.role is LEADER:
+            self._replicate_as_leader(has_news)
+        else:
+            self._commit_to_disk()
+            if state.last_applied < state.commit_index:
+                self.apply()
+            # The leader calls `apply` twice per step, so a follower must do the same, or it might never catch up.
+            if state.last_applied < state.commit_index:
+                self.apply()
+        if state.last_applied < state.commit_index:
+            self.needs_replication = True
+
+    def _replicate_as_leader(self, has_news: bool) -> None:
+        """`has_news` says whether anything but new entries, such as an acknowledgement, came since the last step."""
+        state = self.state
+        replication = self.replication
+        if state.peers:
+            replication.send()
+        if has_news:
+            # Apply what a majority has already acknowledged, so that its callers don't wait for the commit to disk.
+            replication.advance_commit_index()
+            if state.last_applied < state.commit_index:
+                self.apply()
+        self._commit_to_disk()
+        # The followers can't have acknowledged entries that this step was the first to send. So without news, the
+        # commit to disk completes a majority only if this node is the only voter.
+        if has_news or not state.peers or state.is_only_voter:
             replication.advance_commit_index()
         if state.last_applied < state.commit_index:
             self.apply()
-        if leads:
-            replication.send_commit_index()
-        elif state.last_applied < state.commit_index:
-            # The leader calls `apply` twice per step, so a follower must do the same, or it might never catch up.
-            self.apply()
-        if state.last_applied < state.commit_index:
-            self.needs_replication = True
+        replication.send_commit_index()
+
+    def _commit_to_disk(self) -> None:
+        """Write all changes to disk, and send the messages that have waited for that."""
+        began = self.clock()
+        if self.store.commit(self.state.commit_index):
+            self.handover.note_commit(self.clock() - began)
+        if self.outbox.held:
+            self.outbox.send_held()
 
     def timers_due(self) -> float:
         """Return the time, on this node's clock, at which the next timer is due. Each step may postpone it."""
         return min(self.elections.next_deadline(), self.replication.next_heartbeat())
 
     def apply(self) -> None:
-        """Apply committed entries that are on this node's disk (figure 2, rules for all servers), up to the limits
-        `APPLY_AT_ONCE` and `APPLY_BYTES`, or until they have changed many rows. If the leader has asked for a digest at
-        a certain index, stop at that index and compute the digest."""
+        """Apply committed entries that are on this node's disk (figure 2, rules for all servers).
+
+        One call stops at `APPLY_AT_ONCE` or `APPLY_BYTES`, or when many rows have changed. It also stops at the index
+        for which the leader has requested a digest, and computes that digest.
+        """
         state = self.state
         machine = self.machine
-        digest_comparison = self.digest_comparison
         index = state.last_applied
-        wanted = digest_comparison.wanted
         last = min(state.commit_index, state.log.durable_index, index + APPLY_AT_ONCE)
-        if wanted is not None and index < wanted < last:
-            last = wanted
+        digest_index = self.digest_comparison.wanted
+        if digest_index is not None and index < digest_index < last:
+            last = digest_index
         if index >= last:
             return
         entries = state.log.entries_from(index + 1, APPLY_BYTES, last)
@@ -269,19 +278,23 @@ class Engine:
                 break
         changes = machine.take_changes()
         self.store.record(entry.term, changes)
-        if index == wanted:
-            digest_comparison.make_wanted_digest()
+        if index == digest_index:
+            self.digest_comparison.make_wanted_digest()
         self.read_index.note_time()
         if changes.system_rows:
             self.listener.on_changes(changes)
-        if (members := state.configurations.applied(index)) is not None:
-            if members.index > self.store.member.members.index:
-                self.store.member.set_members(members.stored())
-            self.needs_full_step = True
-            self._settle_membership(members)
+        members = state.configurations.applied(index)
+        if members is not None:
+            self._on_configuration_applied(members)
+
+    def _on_configuration_applied(self, members: MemberSet) -> None:
+        if members.index > self.store.member.members.index:
+            self.store.member.set_members(members.stored())
+        self.needs_full_step = True
+        self._settle_membership(members)
 
     def _restart_from_snapshot(self, loaded: LoadedState) -> None:
-        """Load the state from a snapshot that was just installed (figure 13, rule 8)."""
+        """Restore the state from a snapshot that was just installed (figure 13, rule 8)."""
         state = self.state
         store = self.store
         self.machine.restore(loaded)
@@ -302,34 +315,34 @@ class Engine:
     # -- messages ---------------------------------------------------------------------------------------------------
 
     def on_message(self, address: str, message: msg.Message) -> None:
-        """Handle a message from the peer at this address."""
+        """Handle a message from the peer at this address, and note which kind of step must follow."""
         peer = self.peers.get(address)
-        state = self.state
         if peer is None:
             return
-        if type(message) is not msg.AppendReply:
-            if not _is_plain(message, peer, state):
-                self.needs_full_step = True
-            elif type(message) is not msg.ConfirmLeader:  # its handler sends the answer, so it needs no step
-                self.needs_replication = True
-        elif (
-            message.success
-            and message.term == state.term
-            and message.digest is None
-            and not (
-                peer.progress.probing
-                or peer.progress.snapshot_sending
-                or self.read_index.new
-                or self.read_index.unconfirmed
-            )
-            and self.transfer.target is None
-            and not state.configurations.current.promotable
-        ):  # the message only acknowledges entries, so at most a short step is needed
-            news = message.match_index > state.commit_index or peer.progress.next_index <= state.log.last_index
-            self.needs_replication = self.needs_replication or news or message.attentive
-        else:
+        if type(message) is msg.AppendReply:
+            self._plan_step_after_reply(peer, message)
+        elif not _is_routine(message, peer, self.state):
             self.needs_full_step = True
+        elif type(message) is not msg.ConfirmLeader:  # its handler sends the answer, so it needs no step
+            self.needs_replication = True
         self._handlers[type(message)](peer, message)
+
+    def _plan_step_after_reply(self, peer: Peer, reply: msg.AppendReply) -> None:
+        """Request the cheapest step that is enough after a follower's reply. Most replies only acknowledge entries."""
+        state = self.state
+        progress = peer.progress
+        if not reply.success or reply.term != state.term or reply.digest is not None:
+            self.needs_full_step = True  # it is more than an acknowledgement
+        elif progress.probing or progress.snapshot_sending:
+            self.needs_full_step = True  # the follower is catching up
+        elif self.read_index.new or self.read_index.unconfirmed:
+            self.needs_full_step = True  # reads are waiting
+        elif self.transfer.target is not None or state.configurations.current.promotable:
+            self.needs_full_step = True  # a transfer or a promotion may have waited for this reply
+        elif reply.match_index > state.commit_index or reply.attentive:
+            self.needs_replication = True  # there may be a commit index to advance or to send
+        elif progress.next_index <= state.log.last_index:
+            self.needs_replication = True  # there are more entries to send
 
     def on_partial_message(self, address: str) -> None:
         """Called when some bytes of a message have arrived from a peer, and the rest is still on its way. This counts
@@ -342,7 +355,8 @@ class Engine:
             peer.heard_at = self.clock()
         elif address == state.leader:
             self.follower.on_partial_message(peer)
-            self.needs_replication = self.needs_replication or bool(self.outbox.held)
+            if self.outbox.held:
+                self.needs_replication = True
 
     # -- connections ------------------------------------------------------------------------------------------------
 
@@ -368,9 +382,11 @@ class Engine:
 
     def process_refusal(self, address: str, process: msg.Process) -> tuple[str, str] | None:
         """Return why this process of a member is refused, as (code, text), or None if it is accepted."""
-        peer = self.peers.get(address)
-        refusal = None if peer is None else self.duplicates.refusal(peer, process)
-        self.needs_full_step = self.needs_full_step or self.links.changed
+        refusal = None
+        if peer := self.peers.get(address):
+            refusal = self.duplicates.refusal(peer, process)
+        if self.links.changed:
+            self.needs_full_step = True
         return refusal
 
     def on_duplicate(self, witness: str, why: str) -> None:
@@ -379,11 +395,14 @@ class Engine:
 
     def identify(self, name: str, process: msg.Process, address: str) -> None:
         """Record which process is at the other end of the connection that is reported next, and where it listens."""
-        if (peer := self.peers.get(name)) is not None:
-            peer.closing = peer.closing and process == peer.process
-            peer.process = process
-            peer.node_id = process.node_id
-            self.addresses.on_connecting(peer, address)
+        peer = self.peers.get(name)
+        if peer is None:
+            return
+        if process != peer.process:
+            peer.closing = False  # it was the previous process that closed
+        peer.process = process
+        peer.node_id = process.node_id
+        self.addresses.on_connecting(peer, address)
 
     def _on_links_are(self, peer: Peer, message: msg.LinksAre) -> None:
         self.links.on_links_are(peer, message)
@@ -392,34 +411,35 @@ class Engine:
     def on_connected(self, node: Node) -> None:
         """Called when a connection to a peer has opened."""
         peer = self.peers.get(node.id)
-        if peer is not None:
-            self.needs_full_step = True
-            self.links.changed = True
-            peer.on_connected()
-            if self.state.is_leader:
-                # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
-                self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
-            self.snapshots.reconnected(peer)
-            self.outbox.send(peer, self.members_are())
+        if peer is None:
+            return
+        self.needs_full_step = True
+        self.links.changed = True
+        peer.on_connected()
+        if self.state.is_leader:
+            # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
+            self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
+        self.snapshots.reconnected(peer)
+        self.outbox.send(peer, self.members_are())
 
     def on_disconnected(self, node: Node) -> None:
         """Called when the connection to a peer has ended."""
         self.needs_full_step = True
         self.links.changed = True
-        if (peer := self.peers.get(node.id)) is not None:
+        if peer := self.peers.get(node.id):
             self.addresses.on_disconnected(peer)
             peer.on_disconnected()
 
     def peer_closed(self, address: str, may_hold_lease: bool) -> None:
         """Called when a peer has closed its connection. `may_hold_lease` says whether the peer may serve reads under a
         lease."""
-        if (peer := self.peers.get(address)) is not None:
+        if peer := self.peers.get(address):
             self.needs_full_step = True
             self.leader_death.on_closed(peer, may_hold_lease)
 
     def peer_refused(self, address: str) -> None:
         """Called when a peer has closed its connection and no process listens at its address any more."""
-        if (peer := self.peers.get(address)) is not None:
+        if peer := self.peers.get(address):
             self.needs_full_step = True
             self.leader_death.on_refused(peer)
 
@@ -436,7 +456,7 @@ class Engine:
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
         state = self.state
-        members = self.state.committed_members.stored()
+        members = state.committed_members.stored()
         return msg.MembersAre(
             term=state.term,
             index=members.index,
@@ -462,8 +482,9 @@ class Engine:
         peer.election_timeout = message.election_timeout
         peer.voter_count = message.voter_count
         peer.voter = message.voter
-        self.links.changed = self.links.changed or peer.closing != message.closing
         peer.zone = message.zone
+        if peer.closing != message.closing:
+            self.links.changed = True
         peer.closing = message.closing
         if message.closing:
             self.autopilot.check_soon()
@@ -472,11 +493,11 @@ class Engine:
     def on_non_member(self, message: msg.MembersAre) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
 
-        The list is ignored while this node has a leader. Otherwise it is used, because all the members that this node
-        knows may have been replaced while it was offline (4.1). The leader adds the sender again if it was
-        forgotten.
+        A leader adds the sender again if it is a forgotten member. A node without a leader uses the list, because all
+        the members that it knows may have been replaced while it was offline (4.1). Other nodes ignore the list.
         """
-        if self.autopilot.on_non_member(message.node_id, message.voter_count):
+        was_added = self.autopilot.on_non_member(message.node_id, message.voter_count)
+        if was_added:
             self.needs_full_step = True
         elif not self.elections.leader_is_alive():
             self.needs_full_step = True
@@ -484,13 +505,16 @@ class Engine:
 
     def on_members_reported(self, message: msg.MembersAre) -> None:
         """Adopt a committed configuration that another node reports, if it is newer."""
+        state = self.state
         members = MemberSet.of(message.index, message)
-        in_log = self.state.configurations.holds(members)
-        if self.state.configurations.adopt(members, self.state.commit_index):
-            if not in_log and self.state.role is not Role.FOLLOWER:
-                self.elections.step_down(self.state.term)  # votes counted so far belong to the old configuration
-            self.store.member.set_members(members.stored())
-            self._settle_membership(members)
+        was_in_log = state.configurations.holds(members)
+        is_newer = state.configurations.adopt(members, state.commit_index)
+        if not is_newer:
+            return
+        if not was_in_log and state.role is not Role.FOLLOWER:
+            self.elections.step_down(state.term)  # votes counted so far belong to the old configuration
+        self.store.member.set_members(members.stored())
+        self._settle_membership(members)
 
     def _settle_membership(self, committed: MemberSet) -> None:
         """Announce a newly committed configuration to all peers, including those that it removes. Raises `RemovedError`
@@ -503,16 +527,20 @@ class Engine:
             raise removed(self.address)
 
     def identity_refusal(self, address: str, node_id: str) -> str | None:
-        """Return why the node with this id is refused at this address, or None if it is accepted."""
-        known = self.state.configurations.identity(address)
-        if known is not None and known != node_id:
+        """Return why the node with this id is refused at this address. If it is accepted, record its id and return
+        None."""
+        known_id = self.state.configurations.identity(address)
+        if known_id is None:
+            # No configuration has an id for this address, so trust the first node that was seen there.
+            if refusal := self.store.member.pin(address, node_id):
+                return refusal
+        elif known_id != node_id:
             if self.state.members.autopilot is not None:
                 return f"another node than that member answers at {self.address_of(address)}"
-            return schema.another_node(address, known, node_id)
-        refused = None if known is not None else self.store.member.pin(address, node_id)
-        if refused is None and (peer := self.peers.get(address)) is not None:
+            return schema.another_node(address, known_id, node_id)
+        if peer := self.peers.get(address):
             peer.node_id = node_id
-        return refused
+        return None
 
     def on_identity_conflict(self, witness: str) -> None:
         """Handle a peer's report that it knows this node's address under another node id: this node may have lost its
@@ -527,7 +555,8 @@ class Engine:
         Raises `StorageError` if this node must stop.
         """
         members = self.state.members
-        if members.index == 0 and members.voters == {self.address} and members.autopilot is None:
+        has_founding_members = members.index == 0
+        if has_founding_members and members.voters == {self.address} and members.autopilot is None:
             text = (
                 f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
                 "the disk of that one was lost or replaced, and this node would be a second cluster under the same "
@@ -537,26 +566,29 @@ class Engine:
             )
             # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
             # member connects to it to report the conflict again.
-            raise StorageError(f"{self.store.file.name}: {text}{leave_note(self.state.directory, text)}")
-        if members.index == 0 and not self.log.last_index:
+            about_note = leave_note(self.state.directory, text)
+            raise StorageError(f"{self.store.file.name}: {text}{about_note}")
+        if has_founding_members and self.log.last_index == 0:
             self.refused_by = witness
             self.elections.abstain(until=inf)
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight
 
 
-_PLAIN = {msg.CommitTo, msg.Propose, msg.LeaderConfirmed, msg.ReadIndexRequest}
+_ALWAYS_ROUTINE = {msg.CommitTo, msg.Propose, msg.LeaderConfirmed, msg.ReadIndexRequest}
+"""The kinds of messages that never need a full step, if they are of the current term."""
 
 
-def _is_plain(message: msg.Message, peer: Peer, state: RaftState) -> bool:
-    """Whether a short step is enough after this message. For an `AppendReply`, `on_message` decides that itself."""
+def _is_routine(message: msg.Message, peer: Peer, state: RaftState) -> bool:
+    """Whether a short step is enough after this message, which is not an `AppendReply`."""
     if message.term != state.term:
         return False
     match message:
         case msg.AppendEntries():
-            followed = peer.address == state.leader
-            return followed and bool(message.entries) and message.digest is message.agreed is None
+            if peer.address != state.leader or not message.entries:
+                return False  # a new leader, or a heartbeat
+            return message.digest is None and message.agreed is None
         case msg.ConfirmLeader():
             return peer.address == state.leader
         case msg.ReadIndexReply():
             return message.index is not None
-    return type(message) in _PLAIN
+    return type(message) in _ALWAYS_ROUTINE

@@ -52,7 +52,9 @@ class RoundTrip:
     def seconds(self, now: float) -> float | None:
         """Return the last round trip, or the present one if it is already longer. None if there was none."""
         waited = now - self._sent_at
-        return waited if waited > (self._last or 0.0) else self._last
+        if waited > (self._last or 0.0):
+            return waited
+        return self._last
 
 
 class PeerProgress:

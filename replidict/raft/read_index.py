@@ -15,8 +15,8 @@ Rules:
 5. With a lease (6.4.1), no new round is needed while the last one is recent: voters that answered it ignore candidates
    for an election timeout, so no other leader can have been elected. Timeouts can differ between nodes while the option
    is being changed, so the leader uses the shortest one among the voters that have ever connected. There is no
-   lease while the timeout of one of them is unknown. A voter that restarts with a shorter
-   timeout uses it immediately, even before the leader knows of the change.
+   lease while the timeout of one of them is unknown. A voter that restarts with a shorter timeout uses it
+   immediately, even before the leader knows of the change.
 6. From each `AppendEntries`, a follower can work out how recent its copy is, by the follower's own clock.
 """
 
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import NamedTuple
 
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol.peer_messages import (
@@ -46,6 +47,14 @@ Answer = Callable[[int | None], None]
 """Called with the read index, or with None if there is no leader that can determine it now."""
 
 
+class UnconfirmedRead(NamedTuple):
+    """A read that gets its index once a majority has answered its round."""
+
+    round: int
+    read_index: int
+    answer: Answer
+
+
 class ReadIndex:
     """Determines read indices, and how recent this node's copy is."""
 
@@ -61,8 +70,8 @@ class ReadIndex:
         """The time, on this node's clock, at which to ask all members that have not answered the current round."""
         self.new: list[Answer] = []
         """The callbacks of reads that are waiting for the next round to begin."""
-        self.unconfirmed: list[tuple[int, int, Answer]] = []
-        """(round number, read index, callback) of each read that is waiting for a majority to answer its round."""
+        self.unconfirmed: list[UnconfirmedRead] = []
+        """The reads that are waiting for a majority, oldest first."""
         self.served = 0
         """How often this node has helped with a read on another member."""
         self._lease_ended_in = 0  # the last term in which this node told a follower to start an election
@@ -71,26 +80,28 @@ class ReadIndex:
         round."""
         self.fresh_as_of = -inf
         """This copy includes everything that was committed up to this time, on this node's clock."""
-        # The leader's last known commit index, and a time on this node's clock. A copy that has applied the log up to
-        # this index includes everything that was committed before that time.
-        self._latest = (0, -inf)
+        # A copy that has applied the log up to `_fresh_index` includes everything that was committed before
+        # `_fresh_time`, on this node's clock.
+        self._fresh_index = 0
+        self._fresh_time = -inf
 
     def ask(self, answer: Answer) -> None:
         """Call `answer`, now or later, with the index that a linearizable read must wait for."""
         if self._state.is_leader:
             self.new.append(answer)
-        elif not self._outbox.ask_leader(ReadIndexRequest, lambda reply: answer(reply and reply.index)):
+            return
+
+        def on_reply(reply: ReadIndexReply | None) -> None:
+            answer(None if reply is None else reply.index)
+
+        if not self._outbox.ask_leader(ReadIndexRequest, on_reply):
             answer(None)
 
     def tick(self) -> None:
         """Begin one round for all new reads. If this node has lost leadership, pending reads get None."""
         state = self._state
-        if (not state.is_leader or state.term != self._term) and self.unconfirmed:
-            waiting = self.unconfirmed
-            self.unconfirmed = []
-            self.due = inf
-            for _, _, answer in waiting:
-                answer(None)
+        if self.unconfirmed and not self._still_leads():
+            self._abandon_reads()
         self.note_time()
         if self.unconfirmed:
             self._rounds.count()  # the configuration may have fewer voters now
@@ -102,10 +113,30 @@ class ReadIndex:
         elif self.unconfirmed and state.clock() >= self.due:
             self._send_round()  # repeat the round, because its messages may have been lost with a connection
 
-    def _begin_round(self, answers: list[Answer]) -> None:
+    def _still_leads(self) -> bool:
+        """Whether this node leads the term in which its last round began."""
         state = self._state
-        may_answer = state.is_leader and state.committed_in_term  # rule 1
-        index = max(state.commit_index, state.listener.expire_due()) if may_answer else None
+        return state.role is LEADER and state.term == self._term
+
+    def _abandon_reads(self) -> None:
+        """Tell the reads that wait for a majority that they get no index (rule 4)."""
+        reads = self.unconfirmed
+        self.unconfirmed = []
+        self.due = inf
+        for read in reads:
+            read.answer(None)
+
+    def _current_index(self) -> int | None:
+        """Return the index for a read that begins now, or None if this node can't know it (rule 1)."""
+        state = self._state
+        if state.role is not LEADER or not state.committed_in_term:
+            return None
+        return max(state.commit_index, state.listener.expire_due())
+
+    def _begin_round(self, answers: list[Answer]) -> None:
+        """Begin a round for these reads (rule 2). Answer them at once if there is no index, or a lease (rule 5)."""
+        state = self._state
+        index = self._current_index()
         if index is None or state.clock() < self.lease_until:
             for answer in answers:
                 answer(index)
@@ -114,20 +145,22 @@ class ReadIndex:
             self._term = state.term
             self._rounds.reset()
         number = self._rounds.begin(state.clock())
-        self.unconfirmed += [(number, index, answer) for answer in answers]
+        self.unconfirmed += [UnconfirmedRead(number, index, answer) for answer in answers]
         self._send_round()
         self._rounds.count()  # a single voter is a majority by itself
         self._answer_confirmed()
 
     def _send_round(self) -> None:
+        """Send the current round to the members that have not answered it: to all, or only to the quickest (rule 2)."""
         state = self._state
         rounds = self._rounds
         now = state.clock()
         heartbeat = state.options.heartbeat
         message = ConfirmLeader(state.term, rounds.number)
-        asks_all = not rounds.quickest or now >= min(self.due, self._all_asked_at + heartbeat)
+        asks_all = not rounds.quickest or now >= self.due or now >= self._all_asked_at + heartbeat
         for address, peer in state.peers.items():
-            if (asks_all or address in rounds.quickest) and rounds.answered.get(peer, 0) < rounds.number:
+            has_answered = rounds.answered.get(peer, 0) >= rounds.number
+            if not has_answered and (asks_all or address in rounds.quickest):
                 self._outbox.send(peer, message)
         if asks_all:
             self._all_asked_at = now
@@ -154,7 +187,7 @@ class ReadIndex:
         """Leader: count a member's answer to a round."""
         state = self._state
         self._elections.see_term(message.term)
-        if not state.is_leader or message.term != state.term or state.term != self._term:
+        if message.term != state.term or not self._still_leads():
             return
         peer.heard_at = state.clock()
         self._rounds.answer(peer, message.round)
@@ -162,10 +195,13 @@ class ReadIndex:
 
     def _answer_confirmed(self) -> None:
         """Pass the read index to each read whose round has been confirmed by a majority."""
-        while self.unconfirmed and self.unconfirmed[0][0] <= self._rounds.confirmed:
-            _, index, answer = self.unconfirmed.pop(0)
-            self.due = self._state.clock() + ASK_ALL_AFTER if self.unconfirmed else inf
-            answer(index)
+        while self.unconfirmed and self.unconfirmed[0].round <= self._rounds.confirmed:
+            read = self.unconfirmed.pop(0)
+            if self.unconfirmed:
+                self.due = self._state.clock() + ASK_ALL_AFTER
+            else:
+                self.due = inf
+            read.answer(read.read_index)
 
     # -- followers --------------------------------------------------------------------------------------------------
 
@@ -183,12 +219,10 @@ class ReadIndex:
 
         if not state.is_leader:
             reply(None)
-        elif (
-            message.term == term
-            and state.committed_in_term
-            and state.members.is_majority((state.address, peer.address))
-        ):
-            reply(max(state.commit_index, state.listener.expire_due()))  # rule 3
+            return
+        is_confirmed = message.term == term and state.members.is_majority((state.address, peer.address))  # rule 3
+        if is_confirmed and state.committed_in_term:
+            reply(self._current_index())
         else:
             self.new.append(reply)
 
@@ -207,30 +241,44 @@ class ReadIndex:
         sent after `echo`. The last confirmed round began `age` seconds before the message was sent, and `commit_index`
         includes everything that was committed when that round began.
         """
-        since = message.echo - message.age * (1 + CLOCK_DRIFT)
-        if 0 < message.echo <= self._state.clock() and since > self._latest[1]:
-            self._latest = (message.commit_index, since)
+        round_began = message.echo - message.age * (1 + CLOCK_DRIFT)
+        # An echo of 0 means that there is none. One from the future is from before this node's clock was reset.
+        if 0 < message.echo <= self._state.clock() and round_began > self._fresh_time:
+            self._fresh_index = message.commit_index
+            self._fresh_time = round_began
 
     def note_time(self) -> None:
         """Update `lease_until` and `fresh_as_of`, which other threads read."""
         state = self._state
         self.lease_until = -inf
         if state.role is not LEADER:
-            index, since = self._latest
-            self.fresh_as_of = since if state.last_applied >= index else -inf
+            self.fresh_as_of = self._fresh_time if state.last_applied >= self._fresh_index else -inf
         elif not state.committed_in_term or state.last_applied < state.commit_index:
-            self.fresh_as_of = -inf
-        elif state.configurations.current.voters == {state.address}:
+            self.fresh_as_of = -inf  # this leader's copy may lack committed entries
+        elif state.is_only_voter:
             self.lease_until = inf
             self.fresh_as_of = inf
         else:
-            confirmed = self._rounds.confirmed_at if state.term == self._term else -inf
-            fresh = max(confirmed, self._replication.rounds.confirmed_at)
-            self.fresh_as_of = fresh
-            if fresh > self._latest[1]:
-                self._latest = (state.commit_index, fresh)  # remains valid after this node steps down
-            if state.options.lease_reads and self._lease_ended_in != state.term:
-                voters = state.members.voters
-                peers = [peer for peer in state.peers.values() if peer.address in voters and peer.connections]
-                shortest = min([peer.election_timeout for peer in peers], default=0.0)
-                self.lease_until = fresh + shortest * (1 - CLOCK_DRIFT)
+            self._note_confirmation()
+
+    def _note_confirmation(self) -> None:
+        """Leader: derive `fresh_as_of` and the lease from the last round that a majority has answered."""
+        state = self._state
+        confirmed_at = self._replication.rounds.confirmed_at
+        if state.term == self._term:
+            confirmed_at = max(confirmed_at, self._rounds.confirmed_at)
+        self.fresh_as_of = confirmed_at
+        if confirmed_at > self._fresh_time:  # these two remain valid after this node steps down
+            self._fresh_index = state.commit_index
+            self._fresh_time = confirmed_at
+        if state.options.lease_reads and self._lease_ended_in != state.term:
+            self.lease_until = confirmed_at + self._lease_seconds()
+
+    def _lease_seconds(self) -> float:
+        """Return for how long all voters ignore candidates after they have answered a round (rule 5)."""
+        state = self._state
+        voters = state.members.voters
+        timeouts = [
+            peer.election_timeout for peer in state.peers.values() if peer.address in voters and peer.connections
+        ]
+        return min(timeouts, default=0.0) * (1 - CLOCK_DRIFT)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
@@ -61,19 +62,20 @@ class LeadershipTransfer:
         self._held: list[bytes] = []
 
     def begin(self, target: str | None = None) -> bool:
-        """Start a transfer to `target`. If `target` is None, choose a connected voter: one that is not closing and
-        up to date if possible, and then the one with the highest priority. Returns False if this node is not the
-        leader, or if no suitable voter is connected."""
+        """Start a transfer to `target`, or to the best voter (see `_rank`) if `target` is None. Returns False if this
+        node is not the leader, or if no such voter is connected."""
         voters = self._state.members.voters
-        return self.begin_among(voters if target is None else voters & {target})
+        if target is None:
+            return self.begin_among(voters)
+        return self.begin_among(voters & {target})
 
     def begin_among(self, wanted: frozenset[str]) -> bool:
         """Like `begin`, but choose one of these voters."""
         state = self._state
-        able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
-        if not state.is_leader or not able:
+        candidates = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
+        if not state.is_leader or not candidates:
             return False
-        self.target = max(able, key=self._rank).address
+        self.target = max(candidates, key=self._rank).address
         self._deadline = state.clock() + state.options.election_timeout
         return True
 
@@ -82,11 +84,14 @@ class LeadershipTransfer:
         self._deadline += seconds
 
     def _rank(self, peer: Peer) -> tuple[bool, bool, int, int, str]:
+        """Return a key by which the best successor is the greatest: one that is not closing, then one that is up to
+        date, then one with a high priority."""
         state = self._state
-        has_answered = peer.progress.match_index > 0 and peer.heard_at > state.clock() - 2 * state.options.heartbeat
-        priority = 1 if peer.fitness is None else peer.fitness.priority
-        is_up_to_date = has_answered and peer.progress.match_index >= state.commit_index
-        return not peer.closing, is_up_to_date, priority, peer.progress.match_index, peer.address
+        match_index = peer.progress.match_index
+        two_heartbeats_ago = state.clock() - 2 * state.options.heartbeat
+        has_answered = match_index > 0 and peer.heard_at > two_heartbeats_ago
+        is_up_to_date = has_answered and match_index >= state.commit_index
+        return not peer.closing, is_up_to_date, peer.priority, match_index, peer.address
 
     def hold(self, command: bytes) -> None:
         """Keep a command until the transfer has ended (rule 1)."""
@@ -100,15 +105,19 @@ class LeadershipTransfer:
             return
         peer = state.peers.get(self.target)
         if not state.is_leader or peer is None or state.clock() >= self._deadline:
-            self.target = None
-            held = self._held
-            self._held = []
-            if state.is_leader:
-                for command in held:
-                    self._log.append(command)
+            self._end()
         elif peer.progress.match_index == state.log.last_index:
             self._read_index.end_lease()  # must be done before the target can start its election
             self._outbox.send(peer, TimeoutNow(state.term))  # the target ignores repeats once its election begins
+
+    def _end(self) -> None:
+        """End the transfer. If this node still leads, append the commands that were held back (rule 1)."""
+        self.target = None
+        held = self._held
+        self._held = []
+        if self._state.is_leader:
+            for command in held:
+                self._log.append(command)
 
 
 # -- reconfiguration --------------------------------------------------------------------------------------------------
@@ -136,6 +145,26 @@ class LeadershipTransfer:
 logger = Logger(__name__)
 
 Answer = Callable[[Verdict, str], None]
+"""Called with the verdict on a request (rule 5), and the reason for it."""
+
+Settled = tuple[Verdict, str]
+"""The verdict and the reason for a request that leads to no new configuration."""
+
+
+class _PendingChange(NamedTuple):
+    """A request whose configuration is in the log, but is not committed yet."""
+
+    entry_index: int
+    term: int
+    answer: Answer
+
+
+class _PendingTransfer(NamedTuple):
+    """A request for a transfer of leadership that has begun."""
+
+    term: int
+    names_target: bool
+    answer: Answer
 
 
 class Reconfiguration:
@@ -162,10 +191,8 @@ class Reconfiguration:
         self._replication = replication
         self._transfer = transfer
         self._digest_comparison = digest_comparison
-        # (log index, term, callback) of each request whose configuration is not committed yet.
-        self._waiting: list[tuple[int, int, Answer]] = []
-        # (leader's term, whether a target was named, callback) of each pending request to transfer leadership.
-        self._handing_over: list[tuple[int, bool, Answer]] = []
+        self._pending_changes: list[_PendingChange] = []
+        self._pending_transfers: list[_PendingTransfer] = []
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
@@ -173,7 +200,10 @@ class Reconfiguration:
         """Ask the leader for a change. `answer` is called once, either during this call or later."""
 
         def on_reply(reply: ChangeReply | None) -> None:
-            answer(*(("lost", "the leader was lost") if reply is None else (reply.verdict, reply.why)))
+            if reply is None:
+                answer("lost", "the leader was lost")
+            else:
+                answer(reply.verdict, reply.why)
 
         if self._state.is_leader:
             self._make(change, answer)
@@ -184,7 +214,7 @@ class Reconfiguration:
         """Ask the leader for the progress of all members. `answer` is called once, either during this call or later. It
         gets None if no leader answers."""
         if self._state.is_leader:
-            answer(self._progress(0))
+            answer(self._progress(request_id=0))
         elif not self._outbox.ask_leader(MembersRequest, answer):
             answer(None)
 
@@ -208,36 +238,44 @@ class Reconfiguration:
         self._outbox.answer(peer, peer.connections, self._progress(message.request_id))
 
     def _progress(self, request_id: int) -> MembersReply:
+        """Return each member's last stored index, seconds of silence and digest. Only the leader knows them."""
         state = self._state
-        now = self._state.clock()
-        digest = self._digest_comparison.latest
         if not state.is_leader:
             return MembersReply(state.term, request_id, None)
-        peers = state.peers.values()
-        # A peer may have been silent since before this node became the leader.
-        progress = {peer.address: (peer.progress.match_index, max(peer.silence, now - peer.heard_at)) for peer in peers}
-        digests = {peer.address: peer.digest for peer in peers if peer.digest is not None}
+        now = state.clock()
+        progress = {}
+        digests = {}
+        for address, peer in state.peers.items():
+            # A peer may have been silent since before this node became the leader.
+            silence = max(peer.silence, now - peer.heard_at)
+            progress[address] = (peer.progress.match_index, silence)
+            if peer.digest is not None:
+                digests[address] = peer.digest
         progress[state.address] = (state.log.durable_index, 0.0)
-        if digest is not None:
-            digests[state.address] = digest
+        if self._digest_comparison.latest is not None:
+            digests[state.address] = self._digest_comparison.latest
         return MembersReply(
             state.term, request_id, progress, digests, self._links.down(), state.round_trips(), state.delays()
         )
 
     def _make(self, change: Change, answer: Answer) -> None:
+        """Leader: begin a change, or answer at once why it is not made."""
         state = self._state
         if change.address is not None:  # a member that began with release 0.2.0 may be known by another spelling
             change = msgspec.structs.replace(change, address=state.members.named(change.address))
-        if (why := self._not_now()) is not None:
+        if why := self._not_now():
             answer("later", why)
-        elif isinstance(change, TransferTo):
+            return
+        if isinstance(change, TransferTo):
             self._hand_over(change, answer)
+            return
+        outcome = self._added(change) if isinstance(change, AddMember) else self._removed(change)
+        if isinstance(outcome, MemberSet):
+            index = self._append(outcome)
+            self._pending_changes.append(_PendingChange(index, state.term, answer))
         else:
-            wanted = self._added(change) if isinstance(change, AddMember) else self._removed(change)
-            if isinstance(wanted, MemberSet):
-                self._waiting.append((self._append(wanted), state.term, answer))
-            else:
-                answer(*wanted)
+            verdict, why = outcome
+            answer(verdict, why)
 
     def _not_now(self) -> str | None:
         """Return why no change can be made now (rule 1), or None if a change is possible."""
@@ -265,10 +303,12 @@ class Reconfiguration:
         identity = state.store.member.identity
         known = {**state.store.member.pins.node_ids, state.address: identity.node_id, **wanted.node_ids}
         node_ids = {address: known[address] for address in sorted(wanted.all) if address in known}
-        self._log.append(cmd.encode(replace(wanted, node_ids=node_ids).configuration()))
+        configuration = replace(wanted, node_ids=node_ids).configuration()
+        self._log.append(cmd.encode(configuration))
         return state.log.last_index
 
-    def _added(self, change: AddMember) -> MemberSet | tuple[Verdict, str]:
+    def _added(self, change: AddMember) -> MemberSet | Settled:
+        """Return the configuration with the node as a learner, or the answer if nothing is to be appended."""
         members = self._state.members
         address = change.address
         try:
@@ -277,30 +317,58 @@ class Reconfiguration:
             return "never", str(error)
         if change.node_id is not None:
             address = self._name_for(address, change.node_id)
-        others = [] if address in members.all else sorted(map(self._state.address_of, members.all))
-        if (same := next((each for each in others if is_same(each, without_id(address))), None)) is not None:
-            return "never", f"{address} is the member {same}, spelled differently: use {same} everywhere"
-        node_ids = dict(members.node_ids)
-        if change.node_id is not None:
-            known = node_ids.get(address) or self._state.store.member.pins.node_ids.get(address)
-            has_other_disk = address in members.all and known not in (None, change.node_id)
-            is_unknown_founder = address in members.voters and known is None
-            if (has_other_disk or is_unknown_founder) and change.voter_count and members.autopilot is not None:
-                return "later", self._on_newcomer(address, change.node_id)
-            if has_other_disk:
-                return "never", (
-                    f"{address} is a member already, with another disk than this node's: remove it from the cluster "
-                    "first, then let it join again"
-                )
-            if is_unknown_founder:  # the founder may have voted before it lost its disk
-                return "never", (
-                    f"{address} is a founding member, and nobody knows whether this node was it: start it as the other "
-                    "founders were, with peers=, or remove it from the cluster first, then let it join again"
-                )
-            node_ids[address] = change.node_id
+        if member := self._other_spelling(address):
+            return "never", f"{address} is the member {member}, spelled differently: use {member} everywhere"
+        if refusal := self._refuse_other_disk(address, change):
+            return refusal
         if address in members.voters and not change.voter:
             return "never", f"{address} is a voter: remove it first, then let it join with voter=False"
-        if address not in members.all and self._state.store.file.format.level >= MOVING_LEVEL:
+        wanted = self._with_member(address, change)
+        if wanted == members:
+            return "done", ""
+        return wanted
+
+    def _other_spelling(self, address: str) -> str | None:
+        """Return the address of a member if `address` is only another way to write it."""
+        state = self._state
+        if address in state.members.all:
+            return None
+        for known in sorted(state.address_of(name) for name in state.members.all):
+            if is_same(known, without_id(address)):
+                return known
+        return None
+
+    def _refuse_other_disk(self, address: str, change: AddMember) -> Settled | None:
+        """Refuse a node that wants to join under a member's name, but may lack what that member has stored."""
+        if change.node_id is None:
+            return None
+        members = self._state.members
+        known_id = self._state.node_id_of(address)
+        has_other_disk = address in members.all and known_id not in (None, change.node_id)
+        is_unknown_founder = address in members.voters and known_id is None  # it may have voted, and lost its disk
+        if not has_other_disk and not is_unknown_founder:
+            return None
+        both_use_discover = change.voter_count and members.autopilot is not None
+        if both_use_discover:
+            return "later", self._on_newcomer(address, change.node_id)
+        if has_other_disk:
+            return "never", (
+                f"{address} is a member already, with another disk than this node's: remove it from the cluster "
+                "first, then let it join again"
+            )
+        return "never", (
+            f"{address} is a founding member, and nobody knows whether this node was it: start it as the other "
+            "founders were, with peers=, or remove it from the cluster first, then let it join again"
+        )
+
+    def _with_member(self, address: str, change: AddMember) -> MemberSet:
+        """Return the configuration with the node as a member. Unless it has a vote already, it is a learner."""
+        members = self._state.members
+        is_new = address not in members.all
+        node_ids = dict(members.node_ids)
+        if change.node_id is not None:
+            node_ids[address] = change.node_id
+        if is_new and self._state.store.file.format.level >= MOVING_LEVEL:
             if change.node_id is None and address in members.identities:  # an operator adds a forgotten member again
                 node_ids[address] = members.identities[address]
             members = members.freeing(address, node_ids.get(address))
@@ -308,31 +376,39 @@ class Reconfiguration:
         readers = members.readers - {address}
         if address not in members.voters:
             learners |= {address}
-            readers |= set() if change.voter else {address}
-        wanted = replace(members, learners=learners, readers=readers, node_ids=node_ids)
-        if members.autopilot is not None and address not in members.all:
-            wanted = replace(wanted, autopilot=members.autopilot.with_member(address, change.voter_count))
-        return ("done", "") if wanted == members else wanted
+            if not change.voter:
+                readers |= {address}
+        autopilot = members.autopilot
+        if is_new and autopilot is not None:
+            autopilot = autopilot.with_member(address, change.voter_count)
+        return replace(members, learners=learners, readers=readers, node_ids=node_ids, autopilot=autopilot)
 
     def _name_for(self, address: str, node_id: str) -> str:
-        """Return the name under which a node asks to join: its own if it is a member already, that of the member at its
-        address if there is one, and otherwise a name that no member has."""
+        """Return the name under which the node with this id, at this address, asks to join."""
         state = self._state
-        members = self._state.members
-        for name in (state.configurations.name_of(node_id), state.member_at(address)):
-            if name is not None and name in members.all:
-                return name
-        return with_id(address, node_id) if address in members.all else address
+        members = state.members
+        own_name = state.configurations.name_of(node_id)
+        if own_name is not None and own_name in members.all:
+            return own_name  # it is a member already
+        occupant = state.member_at(address)
+        if occupant is not None and occupant in members.all:
+            return occupant  # it asks for the place of the member at its address
+        if address in members.all:
+            return with_id(address, node_id)  # a member that has moved away still has the address as its name
+        return address
 
-    def _removed(self, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
+    def _removed(self, change: RemoveMember) -> MemberSet | Settled:
+        """Return the configuration without the member, or the answer if nothing is to be appended."""
         state = self._state
-        members = self._state.members
+        members = state.members
         address = change.address
+        wanted = members.without(address)
         if address not in members.all:
-            if (wanted := members.without(address)) != members:
+            if wanted != members:
                 return wanted  # it was forgotten, and now it can't come back
             return "absent", f"{address} is not a member; the members are {', '.join(sorted(members.all))}"
-        if address in members.voters and not change.force and self._awaits_promotion():
+        needs_checks = address in members.voters and not change.force
+        if needs_checks and self._awaits_promotion():
             return "later", "the cluster has too few voters, and a standby is about to become one"
         if members.voters == {address}:
             return "never", f"{address} is the only voter: a cluster without voters could do nothing"
@@ -340,53 +416,59 @@ class Reconfiguration:
             if not self._transfer.begin():
                 return "later", f"{address} leads, and no other voter is connected to hand over to"
             return "later", f"{address} leads, and is handing over first"
-        left = members.voters - {address}
-        if not change.force and address in members.voters and (missing := self._missing(left)):
+        missing = self._missing(wanted.voters)
+        if needs_checks and missing:
             return "later", (
                 f"without {address} there would be no majority: {', '.join(missing)} can't be reached, out of the "
-                f"{counted(len(left), 'voter')} that would be left; start them again, or remove those first that "
-                "are lost (forced, everything would stand still until they are back)"
+                f"{counted(len(wanted.voters), 'voter')} that would be left; start them again, or remove those "
+                "first that are lost (forced, everything would stand still until they are back)"
             )
-        return members.without(address)
+        return wanted
 
     def _awaits_promotion(self) -> bool:
         """Whether there are fewer voters than `voter_count`, and a standby is ready to be promoted (rule 6)."""
-        members = self._state.members
-        peers = self._state.peers
-        has_vacancy = members.autopilot is not None and len(members.voters) < members.autopilot.voter_count
-        return has_vacancy and any(not peers[address].closing for address in self.up_to_date() & members.standbys)
+        state = self._state
+        members = state.members
+        if members.autopilot is None or len(members.voters) >= members.autopilot.voter_count:
+            return False
+        fit_standbys = self.up_to_date() & members.standbys
+        return any(not state.peers[address].closing for address in fit_standbys)
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
         """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""
-        near = self._near()
-        return [] if replace(self._state.members, voters=voters).is_majority(near) else sorted(voters - near)
+        reachable = self._reachable()
+        wanted = replace(self._state.members, voters=voters)
+        if wanted.is_majority(reachable):
+            return []
+        return sorted(voters - reachable)
 
-    def _near(self) -> set[str]:
+    def _reachable(self) -> set[str]:
         """Return the reachable members: this leader, and the peers that have answered recently."""
         state = self._state
-        rounds = self._replication.rounds
         since = state.clock() - state.options.election_timeout
-        return {state.address} | {
-            peer.address
-            for peer in state.peers.values()
-            if peer.connected
-            and peer.heard_at > since
-            and rounds.answered.get(peer, 0)  # needed because `heard_at` is also set when this node becomes leader
-        }
+        reachable = {state.address}
+        for peer in state.peers.values():
+            # `heard_at` alone is not enough, because it is also set when this node becomes the leader.
+            has_answered = peer in self._replication.rounds.answered
+            if peer.connected and has_answered and peer.heard_at > since:
+                reachable.add(peer.address)
+        return reachable
 
     def _hand_over(self, change: TransferTo, answer: Answer) -> None:
+        """Leader: begin a transfer of leadership, or answer at once if none is needed or possible."""
         state = self._state
         address = change.address
         if address == state.address:
             answer("done", "")
         elif address is not None and address not in state.members.voters:
             answer("never", f"{address} is not a voter; the voters are {', '.join(sorted(state.members.voters))}")
-        elif address is None and state.members.voters == {state.address}:
+        elif address is None and state.is_only_voter:
             answer("never", f"{state.address} is the only voter: there is nobody to hand over to")
         elif not self._transfer.begin(address):
             answer("later", f"no connection to {address or 'any other voter'}")
         else:
-            self._handing_over.append((state.term, address is not None, answer))
+            names_target = address is not None
+            self._pending_transfers.append(_PendingTransfer(state.term, names_target, answer))
 
     # -- periodic work ------------------------------------------------------------------------------------------------
 
@@ -396,22 +478,20 @@ class Reconfiguration:
             self._promote()
 
     def _promote(self) -> None:
+        """Make the first learner that has caught up a voter, if a change is possible now."""
         state = self._state
-        members = self._state.members
-        for address in sorted(members.promotable & self._near()):
-            if self._has_caught_up(state.peers[address]):
-                wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
-                if self.try_change(wanted):
-                    logger.info(
-                        "%s: %s has caught up, and becomes a voter", state.own_address, state.address_of(address)
-                    )
-                return
+        for address in sorted(state.members.promotable & self._reachable()):
+            if not self._has_caught_up(state.peers[address]):
+                continue
+            if self.try_change(state.members.promoted(address)):
+                logger.info("%s: %s has caught up, and becomes a voter", state.own_address, state.address_of(address))
+            return
 
     def up_to_date(self) -> set[str]:
         """Leader: return the peers that answer, have caught up (rule 2), and are not known to have another state."""
         state = self._state
-        near = self._near() - {state.address, *self._digest_comparison.differing}
-        return {address for address in near if self._has_caught_up(state.peers[address])}
+        candidates = self._reachable() - {state.address} - self._digest_comparison.differing
+        return {address for address in candidates if self._has_caught_up(state.peers[address])}
 
     def _has_caught_up(self, peer: Peer) -> bool:
         """Whether a learner has finished a round quickly enough (rule 2). If it was too slow, the next round begins."""
@@ -428,22 +508,38 @@ class Reconfiguration:
 
     def settle(self) -> None:
         """Answer the requests whose outcome is now known."""
+        if self._pending_changes:
+            self._settle_changes()
+        if self._pending_transfers:
+            self._settle_transfers()
+
+    def _settle_changes(self) -> None:
         state = self._state
-        while self._waiting:
-            index, term, answer = self._waiting[0]
-            if state.commit_index >= index:
-                verdict: Verdict = "done" if state.log.term_at(index) in (term, None) else "later"
-            elif state.is_leader and state.term == term:
-                break
+        while self._pending_changes:
+            change = self._pending_changes[0]
+            is_committed = state.commit_index >= change.entry_index
+            if not is_committed and self._still_leads(change.term):
+                return
+            del self._pending_changes[0]
+            if not is_committed:
+                change.answer("lost", "the leader has stepped down")
+            elif state.log.term_at(change.entry_index) in (change.term, None):  # None if the log was compacted
+                change.answer("done", "")
+            else:  # another leader's entry has taken its place
+                change.answer("later", "the leader has stepped down")
+
+    def _settle_transfers(self) -> None:
+        if self._state.is_leader and self._transfer.target is not None:
+            return  # the transfer is still in progress
+        ended = self._pending_transfers
+        self._pending_transfers = []
+        for transfer in ended:
+            if self._still_leads(transfer.term):
+                transfer.answer("later", "the new leader did not take over in time")
+            elif transfer.names_target:
+                transfer.answer("later", "another voter took over")  # if it was the target, a retry gets "done"
             else:
-                verdict = "lost"
-            del self._waiting[0]
-            answer(verdict, "" if verdict == "done" else "the leader has stepped down")
-        if self._handing_over and not (state.is_leader and self._transfer.target is not None):
-            ended = self._handing_over
-            self._handing_over = []
-            for term, to_whom_matters, answer in ended:
-                if state.is_leader and state.term == term:
-                    answer("later", "the new leader did not take over in time")
-                else:
-                    answer(*(("later", "another voter took over") if to_whom_matters else ("done", "")))
+                transfer.answer("done", "")
+
+    def _still_leads(self, term: int) -> bool:
+        return self._state.is_leader and self._state.term == term

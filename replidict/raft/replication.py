@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
+import msgspec
+
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Entry, Propose, ProposeRefused
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.divergence import check_conflict
-from replidict.raft.elections import Elections
+from replidict.raft.elections import Elections, empty_acknowledgement
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.peer import Peer
@@ -44,6 +46,20 @@ WINDOW_BYTES = 8 * 1024 * 1024
 """The leader stops sending entries to a follower while at least this many bytes are in flight to that follower."""
 
 
+ROUNDS_PER_HEARTBEAT = 4
+"""At most this many rounds begin in one heartbeat interval. The messages in between belong to the current round."""
+
+
+class _MessageBody(msgspec.Struct):
+    """The entries for one `AppendEntries`."""
+
+    prev_term: int
+    """The term of the entry before them."""
+    entries: list[Entry]
+    size: int
+    """The total size of their commands, in bytes."""
+
+
 class Replication:
     """The leader's part: sends entries to the followers and commits them."""
 
@@ -64,9 +80,11 @@ class Replication:
         """Every `AppendEntries` belongs to a round, so the replies also confirm that this node is still the leader."""
         self.entries_resent = 0
         self._disk_full = False  # whether the cluster had no room for more values when the last round began
-        # Caches the entries that the current call to `send` has read from the log. Maps the first index in a message to
-        # (term of the preceding entry, entries, total size in bytes).
-        self._read: dict[int, tuple[int, list[Entry], int]] = {}
+        # Most followers need the same entries, so one call of `send` reads them only once. Keyed by the first index.
+        self._bodies: dict[int, _MessageBody] = {}
+        # The messages that are sent at the same moment share these fields of `AppendEntries`.
+        self._age = 0.0
+        self._cluster_time = 0
         self.reset()
 
     def reset(self) -> None:
@@ -78,9 +96,7 @@ class Replication:
             peer.disk_full = state.refuses_values  # assume this until the peer reports its own state
         self.rounds.reset()
         self._digest_comparison.reset()
-        # `send` computes these values once for all followers: the time on this node's clock, the age of the last
-        # confirmed round, and the cluster's time.
-        self._header_fields = -inf, 0.0, 0
+        self._fields_updated_at = -inf
         self.commit_due = inf
         """When the next `CommitTo` is due, on this node's clock."""
 
@@ -89,20 +105,21 @@ class Replication:
         state = self._state
         if not state.is_leader or not state.peers:
             return inf
-        return min([peer.progress.sent_at for peer in state.peers.values()]) + state.options.heartbeat
+        oldest_send = min([peer.progress.sent_at for peer in state.peers.values()])
+        return oldest_send + state.options.heartbeat
 
     def send(self) -> None:
         """Leader: send each follower the entries that it lacks, or a heartbeat."""
         state = self._state
         now = state.clock()
         last_index = state.log.last_index
-        due = now - state.options.heartbeat
+        one_heartbeat_ago = now - state.options.heartbeat
         for peer in state.peers.values():
-            if peer.progress.next_index <= last_index and peer.connected and self._send_entries(peer, now):
-                continue
-            if peer.progress.sent_at <= due:
+            if peer.progress.next_index <= last_index and peer.connected:
+                self._send_entries(peer, now)
+            if peer.progress.sent_at <= one_heartbeat_ago:
                 self._send_heartbeat(peer, now)
-        self._read.clear()
+        self._bodies.clear()
 
     def send_commit_index(self) -> None:
         """Leader: send the new commit index to each follower on which a caller is waiting for it.
@@ -115,78 +132,91 @@ class Replication:
         if not state.peers:
             return
         now = state.clock()
-        committed = state.commit_index
         for peer in state.peers.values():
-            index = committed if committed < peer.progress.next_index else peer.progress.next_index - 1
-            if index <= peer.progress.commit_sent or not peer.connected or peer.progress.probing:
-                peer.progress.commit_due = inf
-                continue
-            if not now - 2 * COMMIT_DELAY < peer.progress.commit_due < now + COMMIT_DELAY:
-                # If this is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
-                # first, or they would wait again while the followers apply that entry.
-                peer.progress.commit_due = now + COMMIT_DELAY
-            if peer.progress.wants_commit > peer.progress.commit_sent or now >= peer.progress.commit_due:
-                peer.progress.commit_due = now + COMMIT_DELAY
-                if self._outbox.send(peer, CommitTo(state.term, index)):
-                    peer.progress.commit_sent = index
-                    continue
-            self.commit_due = min(self.commit_due, peer.progress.commit_due)
+            progress = peer.progress
+            index = state.commit_index
+            if index >= progress.next_index:
+                index = progress.next_index - 1  # the peer can only commit entries that it was sent
+            if index > progress.commit_sent and peer.connected and not progress.probing:
+                self._send_commit_index_if_due(peer, index, now)
+            else:
+                progress.commit_due = inf
 
-    def _send_entries(self, peer: Peer, now: float) -> bool:
-        state = self._state
-        log = state.log
-        before = peer.progress.next_index
-        while peer.progress.next_index <= log.last_index and peer.progress.in_flight_bytes < WINDOW_BYTES:
-            if peer.progress.snapshot_sending is not None or (peer.progress.probing and peer.progress.in_flight):
-                break
-            first = peer.progress.next_index
-            if first not in self._read:  # read them only once, because most followers need the same entries
-                prev_term = log.term_at(first - 1)
-                if prev_term is None:
-                    self._snapshots.offer(peer)
-                    break
-                found = log.entries_from(first, MESSAGE_BYTES)
-                bytes_found = 0
-                for entry in found:
-                    bytes_found += len(entry.command)
-                self._read[first] = prev_term, found, bytes_found
-            prev_term, entries, size = self._read[first]
-            if not self._send(peer, first - 1, prev_term, entries, now):
-                break
-            last = first + len(entries) - 1
-            peer.progress.in_flight.append((last, size))
-            peer.progress.in_flight_bytes += size
-            if first <= peer.progress.highest_sent:
-                self.entries_resent += min(peer.progress.highest_sent, last) - first + 1
-            peer.progress.highest_sent = max(peer.progress.highest_sent, last)
-            peer.progress.next_index = last + 1
-        return peer.progress.next_index != before
+    def _send_commit_index_if_due(self, peer: Peer, index: int, now: float) -> None:
+        """Send a peer a commit index that it doesn't know yet, or schedule that for later."""
+        progress = peer.progress
+        after_delay = now + COMMIT_DELAY
+        # If the message is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
+        # first, or they would wait again while the followers apply that entry.
+        is_far_overdue = progress.commit_due <= now - 2 * COMMIT_DELAY
+        if progress.commit_due > after_delay or is_far_overdue:
+            progress.commit_due = after_delay
+        if progress.wants_commit > progress.commit_sent or now >= progress.commit_due:
+            progress.commit_due = after_delay
+            if self._outbox.send(peer, CommitTo(self._state.term, index)):
+                progress.commit_sent = index
+                return
+        self.commit_due = min(self.commit_due, progress.commit_due)
+
+    def _send_entries(self, peer: Peer, now: float) -> None:
+        """Send a peer the entries that it lacks, as far as its window allows (rule 4). If the log no longer has them,
+        offer it a snapshot."""
+        log = self._state.log
+        progress = peer.progress
+        while progress.next_index <= log.last_index and progress.in_flight_bytes < WINDOW_BYTES:
+            if progress.snapshot_sending is not None:
+                return
+            if progress.probing and progress.in_flight:
+                return
+            first = progress.next_index
+            body = self._bodies.get(first) or self._read_body(first)
+            if body is None:
+                self._snapshots.offer(peer)
+                return
+            if not self._send(peer, first - 1, body.prev_term, body.entries, now):
+                return
+            last = body.entries[-1].index
+            progress.in_flight.append((last, body.size))
+            progress.in_flight_bytes += body.size
+            progress.next_index = last + 1
+            if first <= progress.highest_sent:
+                self.entries_resent += min(progress.highest_sent, last) - first + 1
+            if last > progress.highest_sent:
+                progress.highest_sent = last
+
+    def _read_body(self, first: int) -> _MessageBody | None:
+        """Read and cache the entries for a message that begins at index `first`. Returns None if the log has been
+        compacted beyond that index."""
+        log = self._state.log
+        prev_term = log.term_at(first - 1)
+        if prev_term is None:
+            return None
+        entries = log.entries_from(first, MESSAGE_BYTES)
+        size = 0
+        for entry in entries:
+            size += len(entry.command)
+        body = _MessageBody(prev_term, entries, size)
+        self._bodies[first] = body
+        return body
 
     def _send_heartbeat(self, peer: Peer, now: float) -> None:
-        state = self._state
-        prev_index = peer.progress.next_index - 1
-        prev_term = state.log.term_at(prev_index)
-        if prev_term is None or peer.progress.snapshot_sending is not None:
-            prev_index = 0  # skip the log consistency check
+        progress = peer.progress
+        prev_index = progress.next_index - 1
+        prev_term = self._state.log.term_at(prev_index)
+        if prev_term is None or progress.snapshot_sending is not None:
+            # Every log matches at index 0, so this skips the follower's consistency check.
+            prev_index = 0
             prev_term = 0
         self._send(peer, prev_index, prev_term, [], now)
-        peer.progress.sent_at = (
-            now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
-        )
+        progress.sent_at = now  # even if nothing was sent, so that a disconnected peer causes no busy loop
 
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
+        """Send one `AppendEntries`. Returns False if it was definitely not sent."""
         state = self._state
         rounds = self.rounds
-        digest_comparison = self._digest_comparison
-        if now != self._header_fields[0]:
-            if now - rounds.began_at >= state.options.heartbeat / 4:
-                rounds.begin(now)
-                self._disk_full = not state.has_room()
-            age = now - rounds.confirmed_at if state.committed_in_term else inf
-            self._header_fields = now, age, state.listener.time_for_followers()
-        _, age, time = self._header_fields
-        latest = digest_comparison.latest
-        told = peer.digest
+        digests = self._digest_comparison
+        if now != self._fields_updated_at:
+            self._update_shared_fields(now)
         message = AppendEntries(
             term=state.term,
             prev_index=prev_index,
@@ -195,20 +225,35 @@ class Replication:
             entries=entries,
             round=rounds.number,
             echo=peer.stamp,
-            age=age,
-            clock=time,
-            digest=digest_comparison.question(peer) if latest and (told is None or told.index < latest.index) else None,
-            agreed=digest_comparison.verdict(peer) if digest_comparison.differing else None,
+            age=self._age,
+            clock=self._cluster_time,
+            digest=digests.question(peer),
+            agreed=digests.verdict(peer) if digests.differing else None,
             disk_full=self._disk_full,
             failure_tolerance=state.failure_tolerance,
         )
         if not self._outbox.send(peer, message):
             return False
-        if peer.round_trip.is_wanted and peer.progress.sent_at < rounds.began_at:
-            peer.round_trip.start(rounds.number, now)
-        peer.progress.sent_at = now
-        peer.progress.commit_sent = min(state.commit_index, prev_index + len(entries))
+        progress = peer.progress
+        if peer.round_trip.is_wanted and progress.sent_at < rounds.began_at:
+            peer.round_trip.start(rounds.number, now)  # this is the peer's first message of the round
+        progress.sent_at = now
+        progress.commit_sent = min(state.commit_index, prev_index + len(entries))
         return True
+
+    def _update_shared_fields(self, now: float) -> None:
+        """Begin a round if one is due, and compute the fields that are the same for all followers."""
+        state = self._state
+        rounds = self.rounds
+        if now - rounds.began_at >= state.options.heartbeat / ROUNDS_PER_HEARTBEAT:
+            rounds.begin(now)
+            self._disk_full = not state.has_room()
+        if state.committed_in_term:
+            self._age = now - rounds.confirmed_at
+        else:
+            self._age = inf  # a new leader doesn't know yet what is committed
+        self._cluster_time = state.listener.time_for_followers()
+        self._fields_updated_at = now
 
     def on_append_reply(self, peer: Peer, message: AppendReply) -> None:
         """Leader: handle a follower's reply, which acknowledges entries or reports that earlier ones are missing."""
@@ -228,30 +273,43 @@ class Replication:
         if message.digest is not None:
             self._digest_comparison.on_peer_digest(peer, message.digest)
         if message.success:
-            if message.match_index > state.log.last_index:
-                raise StorageError(
-                    f"{state.store.file.name}: {state.address_of(peer.address)} acknowledges entry "
-                    f"{message.match_index}, but this leader's log ends at {state.log.last_index}: one of the two has "
-                    "lost data; this node stops"
-                )
-            peer.progress.acknowledged(message.match_index)
-            peer.progress.probing = False
-            if message.attentive:
-                peer.progress.wants_commit = max(peer.progress.wants_commit, message.match_index)
-            if peer.progress.snapshot_sending is not None:
-                self._snapshots.on_append_reply(peer)
+            self._on_acknowledged(peer, message)
         else:
-            if message.match_index < peer.progress.match_index:
-                logger.warning(
-                    "%s: %s lacks entries that it had acknowledged, up to %d: a power cut took them, or an older copy "
-                    "of its directory was put back. It gets them again",
-                    *(state.own_address, state.address_of(peer.address), peer.progress.match_index),
-                )
-                peer.progress.match_index = 0
-            # The peer lacks earlier entries: resend from further back.
-            peer.progress.probe(
-                max(peer.progress.match_index + 1, min(peer.progress.next_index, message.match_index + 1))
+            self._on_rejected(peer, message)
+
+    def _on_acknowledged(self, peer: Peer, message: AppendReply) -> None:
+        """Record that the peer has stored the log up to the message's `match_index`."""
+        state = self._state
+        progress = peer.progress
+        if message.match_index > state.log.last_index:
+            raise StorageError(
+                f"{state.store.file.name}: {state.address_of(peer.address)} acknowledges entry "
+                f"{message.match_index}, but this leader's log ends at {state.log.last_index}: one of the two has "
+                "lost data; this node stops"
             )
+        progress.acknowledged(message.match_index)
+        progress.probing = False
+        if message.attentive:
+            progress.wants_commit = max(progress.wants_commit, message.match_index)
+        if progress.snapshot_sending is not None:
+            self._snapshots.on_append_reply(peer)
+
+    def _on_rejected(self, peer: Peer, message: AppendReply) -> None:
+        """Resend from further back, because the peer's log matches at most up to the message's `match_index`."""
+        state = self._state
+        progress = peer.progress
+        if message.match_index < progress.match_index:
+            logger.warning(
+                "%s: %s lacks entries that it had acknowledged, up to %d: a power cut took them, or an older copy "
+                "of its directory was put back. It gets them again",
+                state.own_address,
+                state.address_of(peer.address),
+                progress.match_index,
+            )
+            progress.match_index = 0
+        resend_from = min(progress.next_index, message.match_index + 1)
+        first_unacknowledged = progress.match_index + 1
+        progress.probe(max(resend_from, first_unacknowledged))
 
     def advance_commit_index(self) -> None:
         """Leader: commit the entries that a majority has on disk (figure 2, leaders, last rule)."""
@@ -260,11 +318,15 @@ class Replication:
         if state.commit_index == log.last_index:
             return
         index = log.durable_index
-        if peers := state.peers:
-            voters = state.configurations.current.voters
-            stored = [index if address == state.address else peers[address].progress.match_index for address in voters]
+        if state.peers:
+            stored = []  # the last index on each voter's disk
+            for address in state.configurations.current.voters:
+                if address == state.address:
+                    stored.append(log.durable_index)
+                else:
+                    stored.append(state.peers[address].progress.match_index)
             stored.sort(reverse=True)
-            index = stored[len(stored) // 2]
+            index = stored[len(stored) // 2]  # the highest index that a majority has
         if index > state.commit_index and log.term_at(index) == state.term:
             state.commit_index = index
 
@@ -302,7 +364,9 @@ class Follower:
         self._elections = elections
         self._on_leader_message = on_leader_message
         self._digest_comparison = digest_comparison
-        self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
+        # This log matches that of the leader of `_verified_term`, up to `_verified_index` (rule 2).
+        self._verified_term = 0
+        self._verified_index = 0
         self._reassured_at = -inf  # when the last empty acknowledgement was sent (rule 3)
         self.leader_commit = inf
         """The commit index in the last `AppendEntries`, which may be beyond this node's log. Infinite before that."""
@@ -313,22 +377,24 @@ class Follower:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
         state = self._state
         if message.term < state.term:
-            self._outbox.send_after_commit(
-                peer, AppendReply(term=state.term, success=False, match_index=0, round=message.round)
-            )
+            refusal = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
+            self._outbox.send_after_commit(peer, refusal)
             return
         self._elections.follow(peer, message.term)
+
+        # Take over what the leader reports beside the entries.
         self._on_leader_message(message)
         self.leader_commit = message.commit_index
         self.leader_age = message.age
         state.listener.on_leader_time(message.clock)
         state.refuses_values = message.disk_full
         state.failure_tolerance = message.failure_tolerance
-        full = not state.store.has_room()
+        disk_full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
             self._digest_comparison.on_leader_digests(peer.address, message.digest, message.agreed)
         digest = self._digest_comparison.answer
         self._digest_comparison.answer = None
+
         match_index = self._match(message)
         if match_index is None:
             reply = AppendReply(
@@ -338,12 +404,13 @@ class Follower:
                 round=message.round,
                 stamp=state.clock(),
                 digest=digest,
-                disk_full=full,
+                disk_full=disk_full,
             )
         else:
-            self._verified = max(self._verified, (state.term, match_index))
+            if state.term > self._verified_term or match_index > self._verified_index:
+                self._verified_term = state.term
+                self._verified_index = match_index
             self._commit_to(message.commit_index)
-            attentive = bool(message.entries) and state.listener.awaits_commit()
             reply = AppendReply(
                 term=state.term,
                 success=True,
@@ -351,8 +418,8 @@ class Follower:
                 round=message.round,
                 stamp=state.clock(),
                 digest=digest,
-                attentive=attentive,
-                disk_full=full,
+                attentive=bool(message.entries) and state.listener.awaits_commit(),
+                disk_full=disk_full,
                 fitness=state.fitness,
             )
         self._outbox.send_after_commit(peer, reply)
@@ -364,11 +431,8 @@ class Follower:
         now = state.clock()
         if now - self._reassured_at >= state.options.heartbeat and not self._outbox.held:
             self._reassured_at = now
-            full = not state.store.has_room()
-            reply = AppendReply(
-                term=state.term, success=True, match_index=0, stamp=now, disk_full=full, fitness=state.fitness
-            )
-            self._outbox.send_after_commit(peer, reply)
+            disk_full = not state.store.has_room()
+            self._outbox.send_after_commit(peer, empty_acknowledgement(state, now, disk_full))
 
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:
         """Handle a new commit index from the leader (rule 2)."""
@@ -377,10 +441,12 @@ class Follower:
             self._commit_to(message.commit_index)
 
     def _commit_to(self, commit_index: int) -> None:
+        """Advance the commit index, but only over entries that are known to match the current leader's (rule 2)."""
         state = self._state
-        term, verified = self._verified
-        if term == state.term:
-            state.commit_index = max(state.commit_index, min(commit_index, verified))
+        if self._verified_term == state.term:
+            verified_commit = min(commit_index, self._verified_index)
+            if verified_commit > state.commit_index:
+                state.commit_index = verified_commit
 
     def _match(self, message: AppendEntries) -> int | None:
         """Compare the logs and append new entries (figure 2, AppendEntries, rules 2 to 4). Returns the last index that
@@ -396,8 +462,8 @@ class Follower:
                 continue
             if entry.index <= log.last_index:
                 if log.term_at(entry.index) == entry.term:
-                    continue
-                self._log.truncate(entry.index)
+                    continue  # the log has this entry already
+                self._log.truncate(entry.index)  # rule 1
             self._log.extend(message.entries[position:])
             break
         return message.prev_index + len(message.entries)
@@ -407,12 +473,14 @@ class Follower:
         term (end of section 5.3)."""
         state = self._state
         log = state.log
-        index: int = min(message.prev_index - 1, log.last_index)
+        before_mismatch: int = message.prev_index - 1
+        index = min(before_mismatch, log.last_index)
         if message.prev_index <= log.last_index:
-            conflicting = log.term_at(message.prev_index)
-            while index > state.commit_index and log.term_at(index) == conflicting:
+            conflicting_term = log.term_at(message.prev_index)
+            while index > state.commit_index and log.term_at(index) == conflicting_term:
                 index -= 1
-        return max(index, min(state.commit_index, message.prev_index - 1))
+        known_to_match = min(state.commit_index, before_mismatch)  # committed entries are the same in every log
+        return max(index, known_to_match)
 
 
 # -- forwarding -------------------------------------------------------------------------------------------------------
@@ -444,7 +512,7 @@ class Forwarding:
         self._outbox = outbox
         self._elections = elections
         self._propose = propose
-        self._refused = 0
+        self._refusals = 0  # how many forwarded commands were refused
         self._max_bytes = state.options.max_frame_bytes - BESIDE_COMMAND
         self.has_room = state.has_room
 
@@ -459,7 +527,7 @@ class Forwarding:
         peer = state.leading_peer
         if peer is None or not peer.connected:
             return None
-        return state.term, peer.address, peer.connections, self._refused
+        return state.term, peer.address, peer.connections, self._refusals
 
     @property
     def frees_room(self) -> bool:
@@ -495,8 +563,10 @@ class Forwarding:
             why = f"ignored a proposal of {peer.address} that is neither a write nor a session of this release"
             state.warn(f"proposals of {peer.address}", why)
         elif state.is_leader:
-            fits = len(message.command) <= self._max_bytes
-            self._propose(message.command if fits else self._without_operations(message.command))
+            command = message.command
+            if len(command) > self._max_bytes:
+                command = self._without_operations(command)
+            self._propose(command)
             peer.progress.wants_commit = max(peer.progress.wants_commit, state.log.last_index)
         else:
             self._outbox.send(peer, ProposeRefused(state.term, state.leader))
@@ -508,4 +578,4 @@ class Forwarding:
         if message.term == state.term and peer.address == state.leader:
             # That node has stepped down, and the next leader is not known yet.
             self._elections.step_down(state.term)
-        self._refused += 1
+        self._refusals += 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+import sys
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -69,10 +70,9 @@ class RaftState:
         # Written by the engine.
         self.last_applied = store.applied.index
         # Written by `ReplicatedLog` and the engine.
-        self.configurations = Configurations(
-            MemberSet.of(store.member.members.index, store.member.members),
-            store.log.entries_from(store.applied.index + 1, 1 << 62),
-        )
+        stored_members = MemberSet.of(store.member.members.index, store.member.members)
+        unapplied_entries = store.log.entries_from(store.applied.index + 1, sys.maxsize)
+        self.configurations = Configurations(stored_members, unapplied_entries)
         self.address = self.configurations.own_name(store.member.identity.node_id) or self.own_address
         """This node's name among the members. It differs from `own_address` if the node has moved."""
         self.peers: dict[str, Peer] = {}
@@ -84,8 +84,8 @@ class RaftState:
         """How many more voters can be lost, as the leader has counted. Written by `FailureTolerance` and `Follower`."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
-        """Log a message, at most once per minute for each subject. It calls members by their names, which are replaced
-        by their addresses."""
+        """Log a message, at most once per minute for each subject (`about`). The names of members in it are replaced by
+        their addresses."""
         self.log_throttle.log(self.with_addresses(about), self.clock(), self.with_addresses(text), level)
 
     def address_of(self, name: str) -> str:
@@ -95,30 +95,43 @@ class RaftState:
         node_id = self.configurations.identity(name) or self.members.identities.get(name, "")
         return self.store.member.pins.addresses.get(node_id) or without_id(name)
 
+    def node_id_of(self, name: str) -> str | None:
+        """Return a member's node id, from the configuration or else from its first connection, or None."""
+        return self.members.node_ids.get(name) or self.store.member.pins.node_ids.get(name)
+
     def shown(self) -> dict[str, str]:
-        """Return what people know each member by, including the forgotten ones: its address. If another member was
-        seen at that address since, it is a placeholder. Thread-safe."""
+        """Map the name of each member, including forgotten ones, to the address to show to people. Thread-safe.
+
+        If several members were last seen at one address, the one with the best claim gets it, and the others get
+        placeholders.
+        """
         members = self.members
         peers = self.peers.copy()
-        moves = {node_id: number for number, node_id in enumerate(self.store.member.pins.addresses)}
+        order_of_moves = {node_id: number for number, node_id in enumerate(self.store.member.pins.addresses)}
 
         def claim(name: str) -> tuple[object, ...]:
+            is_this_node = name == self.address
             is_connected = name in peers and peers[name].connected
-            moved = moves.get(members.identities.get(name, ""), -1)
-            return name == self.address, is_connected, name in members.all, moved, name
+            is_member = name in members.all
+            node_id = members.identities.get(name, "")
+            last_move = order_of_moves.get(node_id, -1)
+            return is_this_node, is_connected, is_member, last_move, name
 
-        names: dict[str, str] = {}
-        for name in sorted({self.address, *peers, *members.all, *members.identities}, key=claim, reverse=True):
+        all_names = {self.address, *peers, *members.all, *members.identities}
+        name_at: dict[str, str] = {}
+        for name in sorted(all_names, key=claim, reverse=True):
             address = self.address_of(name)
-            names[
-                placeholder(address, members.identities.get(name) or str(len(names))) if address in names else address
-            ] = name
-        return {name: address for address, name in names.items()}
+            if address in name_at:
+                unique_id = members.identities.get(name) or str(len(name_at))
+                address = placeholder(address, unique_id)
+            name_at[address] = name
+        return {name: address for address, name in name_at.items()}
 
     def member_at(self, address: str) -> str | None:
         """Return the name of the member that people know by this address, or None if there is none. Thread-safe."""
-        names = {shown: name for name, shown in self.shown().items()}
-        return names.get(named_among(names, address))
+        name_at = {shown: name for name, shown in self.shown().items()}
+        known_spelling = named_among(name_at, address)
+        return name_at.get(known_spelling)
 
     def with_addresses(self, text: str) -> str:
         """Return a text for people, in which the names of members are replaced by their addresses. Thread-safe."""
@@ -127,14 +140,14 @@ class RaftState:
     def changes(self) -> tuple[MemberChange, ...]:
         """Return the most recent automatic changes, with the present addresses of the members. Thread-safe."""
         shown = self.shown()
-        return tuple(
-            replace(
-                each,
-                address=each.address and shown.get(each.address, each.address),
-                reason=translated(each.reason, shown),
-            )
-            for each in self.members.changes
-        )
+        changes = []
+        for change in self.members.changes:
+            address = change.address
+            if address is not None:
+                address = shown.get(address, address)
+            reason = translated(change.reason, shown)
+            changes.append(replace(change, address=address, reason=reason))
+        return tuple(changes)
 
     @property
     def is_leader(self) -> bool:
@@ -142,21 +155,41 @@ class RaftState:
         return self.role is LEADER
 
     @property
+    def is_only_voter(self) -> bool:
+        """Whether this node is a majority by itself."""
+        return self.configurations.current.voters == {self.address}
+
+    @property
+    def may_be_voter(self) -> bool:
+        """Whether this node is a voter, or the change that takes its vote away is not committed yet."""
+        return self.address in self.members.voters or self.address in self.committed_members.voters
+
+    @property
     def leading_peer(self) -> Peer | None:
         """The leader of the current term, as a peer. None if the leader is unknown or is this node."""
-        return None if self.leader is None else self.peers.get(self.leader)
+        if self.leader is None:
+            return None
+        return self.peers.get(self.leader)
 
     def round_trips(self) -> dict[str, float]:
         """Return the leader's recent round trip to each peer, in seconds. Other nodes have none. Thread-safe."""
         now = self.clock()
-        peers = self.peers.copy()
-        return {name: seconds for name, peer in peers.items() if (seconds := peer.round_trip.seconds(now)) is not None}
+        round_trips = {}
+        for name, peer in self.peers.copy().items():
+            seconds = peer.round_trip.seconds(now)
+            if seconds is not None:
+                round_trips[name] = seconds
+        return round_trips
 
     def delays(self) -> dict[str, tuple[float, float]]:
         """Return, for each peer that has lately been slow, the longest wait for it and the seconds since then."""
         now = self.clock()
-        peers = self.peers.items()
-        return {name: (peer.delay, ago) for name, peer in peers if (ago := now - peer.delayed_at) < DELAYS_KEPT}
+        delays = {}
+        for name, peer in self.peers.items():
+            ago = now - peer.delayed_at
+            if ago < DELAYS_KEPT:
+                delays[name] = (peer.delay, ago)
+        return delays
 
     def has_room(self, size: int = 0) -> bool:
         """Whether the cluster can store `size` more bytes of values: a majority of the voters must have room on disk.
@@ -165,14 +198,16 @@ class RaftState:
         """
         if self.role is not LEADER:
             return not self.refuses_values
-        full = set() if self.store.has_room(size) else {self.address}
+        full = set()
+        if not self.store.has_room(size):
+            full.add(self.address)
         for peer in self.peers.values():  # a comprehension would cost an extra function call
             if peer.disk_full:
                 full.add(peer.address)
         if not full:
             return True
-        voters = self.configurations.current.voters
-        return 2 * len(voters & full) < len(voters)
+        members = self.configurations.current
+        return members.is_majority(members.voters - full)
 
     @property
     def members(self) -> MemberSet:
@@ -238,7 +273,10 @@ class QuorumRounds:
 
     def waited(self, now: float) -> float:
         """Return the age of the oldest round that no majority has answered yet, or 0."""
-        return now - self._open[0][1] if self._open else 0.0
+        if not self._open:
+            return 0.0
+        _, began = self._open[0]
+        return now - began
 
     def answer(self, peer: Peer, number: int) -> None:
         """Record that a peer has answered this round, which also confirms all earlier ones. Does nothing if no such

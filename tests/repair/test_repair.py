@@ -227,7 +227,8 @@ def test_reads_wait_until_the_dict_is_back(trio):
     send = Replication._send_entries
 
     def to_others(self, peer, now):
-        return peer.address != trio.addresses[2] and send(self, peer, now)
+        if peer.address != trio.addresses[2]:
+            send(self, peer, now)
 
     with mock.patch.object(Replication, "_send_entries", to_others):
         trio.open().close()

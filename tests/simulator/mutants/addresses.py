@@ -39,7 +39,7 @@ def votes_by_address() -> Replacements:
 
     def on_vote_reply(self, peer, message):
         self.see_term(message.term)
-        if message.granted and (message.pre, message.asked) == self._asked and not self._state.is_leader:
+        if message.granted and (message.pre, message.asked) == self._ballot and not self._state.is_leader:
             self._votes.add(_counted_as(self._state, peer.address))
             self._count()
 

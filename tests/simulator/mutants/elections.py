@@ -166,7 +166,7 @@ def read_after_an_entry_of_the_own_term() -> Replacements:
             self._term = state.term
             self._rounds.reset()
         number = self._rounds.begin(state.clock())
-        self.unconfirmed += [(number, state.commit_index, answer) for answer in answers]
+        self.unconfirmed += [read_index.UnconfirmedRead(number, state.commit_index, answer) for answer in answers]
         for other in state.peers.values():
             self._outbox.send(other, ConfirmLeader(state.term, number))
 
@@ -242,8 +242,9 @@ def forget_the_clock_of_a_last_life() -> Replacements:
 
     def on_leader_message(self: read_index.ReadIndex, message: AppendEntries) -> None:
         since = message.echo - message.age * (1 + CLOCK_DRIFT)
-        if message.echo > 0 and since > self._latest[1]:
-            self._latest = (message.commit_index, since)
+        if message.echo > 0 and since > self._fresh_time:
+            self._fresh_index = message.commit_index
+            self._fresh_time = since
 
     original = Peer.reconnected
     yield Peer, "reconnected", reconnected
