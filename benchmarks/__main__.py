@@ -26,7 +26,7 @@ from benchmarks.suite import BENCHMARKS
 
 DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency`, which takes under 30 seconds."
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")]
 
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:

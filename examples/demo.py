@@ -15,8 +15,10 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import unicodedata
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NoReturn
@@ -33,15 +35,18 @@ TIMEOUT = 120
 
 
 def main() -> int:
-    for reason in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
-        signal.signal(reason, stop)
-    signal.alarm(TIMEOUT)
+    for reason in signal.Signals:
+        if reason.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):  # each system has only some of them
+            signal.signal(reason, stop)
     with TemporaryDirectory(prefix="replidict-demo-") as directory:
         addresses = free_addresses(3)
         nodes = [Node(f"n{number}", address, addresses, Path(directory)) for number, address in enumerate(addresses, 1)]
+        timer = threading.Timer(TIMEOUT, give_up, [nodes])
+        timer.start()
         try:
             return tell(nodes)
         finally:
+            timer.cancel()
             for node in nodes:
                 node.kill()
 
@@ -124,7 +129,9 @@ class Node:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # so that Ctrl-C reaches only the demo, which then kills its nodes
+            # Ctrl-C must reach only the demo, which then kills its nodes.
+            process_group=None if sys.platform == "win32" else 0,
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
         )
 
     @property
@@ -139,8 +146,13 @@ class Node:
     def kill(self) -> None:
         """Kill the process with SIGKILL, so that it can't flush or close anything."""
         if self._process is not None:
-            with self._process:
+            with suppress(OSError), self._process:  # raised if a command could not be sent
                 self._process.kill()
+
+    def interrupt(self) -> None:
+        """Kill the process from another thread. The main thread then reports that it has ended."""
+        if self._process is not None:
+            self._process.kill()
 
     def ask(self, *command: Any) -> Any:
         self.send(*command)
@@ -150,7 +162,7 @@ class Node:
         assert self.process.stdin is not None
         try:
             print(json.dumps(command), file=self.process.stdin, flush=True)
-        except BrokenPipeError:
+        except OSError:
             sys.exit(f"{self.name} has ended")
 
     def receive(self) -> Any:
@@ -228,6 +240,12 @@ def free_addresses(count: int) -> list[str]:
 
 def say(line: str) -> None:
     print(line, flush=True)
+
+
+def give_up(nodes: list[Node]) -> None:
+    say(f"\nstopped after {TIMEOUT} s")
+    for node in nodes:
+        node.interrupt()
 
 
 def stop(number: int, frame: object) -> NoReturn:

@@ -24,6 +24,9 @@ TOOLS = ["pytest", "hypothesis", "trustme", "httpx2", "cryptography<43"]
 
 SUITE = [
     "tests/runtime/test_operating_system.py",
+    "tests/runtime/test_windows.py",
+    "tests/runtime/test_poller.py",
+    "tests/sharing/test_loopback.py",
     "tests/api/test_dict.py",
     "tests/storage/test_store.py",
     "tests/node/test_cluster.py",

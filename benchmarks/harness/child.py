@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import resource
 import sys
 import threading
 from contextlib import suppress
@@ -35,6 +34,10 @@ def first_read(store: Store, key: str) -> object:
 
 def allow_many_files() -> None:
     """Raise the limit of open files, for the benchmarks that have many clients."""
+    if sys.platform == "win32":
+        return
+    import resource
+
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # macOS may allow fewer than its hard limit says
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65536), hard))

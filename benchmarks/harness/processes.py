@@ -34,7 +34,8 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = 30.0) 
         time.sleep(0.01)
 
 
-_LIBC = ctypes.CDLL(None)  # loaded here, because that is not safe between fork and exec
+if sys.platform == "linux":
+    _LIBC = ctypes.CDLL(None)  # loaded here, because that is not safe between fork and exec
 _PR_SET_PDEATHSIG = 1
 
 
@@ -56,6 +57,7 @@ class Child:
             text=True,
             cwd=ROOT,
             start_new_session=True,  # so that Ctrl-C reaches only the parent, which then kills its children
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same for Windows
         )
         self.pid = self._popen.pid
         self._greeting: Future[dict[str, Any]] = Future()

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
 
 from benchmarks.measure import run_paced
-from replidict.runtime.operating_system import sync_descriptor
+from replidict.runtime.operating_system import sync_descriptor, write_at
 
 
 def sync(directory: Path, seconds: float) -> dict[str, Any]:
@@ -24,7 +24,7 @@ def sync(directory: Path, seconds: float) -> dict[str, Any]:
         sync_descriptor(descriptor)
 
         def once() -> None:
-            os.pwrite(descriptor, block, 0)
+            write_at(descriptor, block, 0)
             sync_data(descriptor)
 
         return run_paced(once, None, seconds)

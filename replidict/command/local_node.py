@@ -14,7 +14,6 @@ Rules:
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -83,8 +82,6 @@ class LocalNode:
         return address
 
     def _check_access(self, has_token: bool) -> None:
-        if sys.platform == "win32":
-            raise UnreachableError(f"on Windows, the node of {self.path} needs an address for commands to reach it")
         if has_token:
             raise SecurityError(
                 f"the node of {self.path} has no address, so a token can't limit this command: leave out --token-file, "

@@ -30,7 +30,7 @@ from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, 
 from replidict.contrib.entries import TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
-from replidict.runtime.operating_system import system_timeout
+from replidict.api.for_adapters import system_timeout
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE = signature(ReplicatedDict)

@@ -18,7 +18,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from replidict import Options, SecurityError
 from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, read_secret, token_text
-from replidict.runtime.operating_system import path_in_url
+from replidict.api.for_adapters import path_in_url
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 

@@ -236,8 +236,7 @@ def run(
                 token = token_of(token_file)
                 check_protected(bound, token)
                 with ServedDict[Any, Any](directory, options=options, **node) as d:
-                    if sys.platform != "win32":
-                        _share(name, d)
+                    _share(name, d)
                     host, port = bound.getsockname()[:2]
                     server = HttpServer(asgi(d, token=token), bound, options)
                     d.on_stop(lambda error: deadline.begin())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import select
 import sys
+import time
+from collections import Counter
 from collections.abc import Callable
 
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller, createPoller
@@ -23,7 +25,48 @@ def make_poller() -> Poller:
     """Return a poller for a node. Only Linux has `epoll`, and gevent removes it."""
     if sys.platform == "linux" and hasattr(select, "epoll"):
         return _CrowdPoller()
-    return createPoller("auto")
+    return SplitPoller() if sys.platform == "win32" else createPoller("auto")
+
+
+SELECT_MAX = 512
+"""How many sockets `select` can watch on Windows."""
+
+SPLIT_WAIT = 0.002
+"""How long a `SplitPoller` waits for some of its sockets while it neglects the others, in seconds."""
+
+
+class SplitPoller(Poller):
+    """Divides the sockets among several of PySyncObj's pollers if they are too many for `select`."""
+
+    def __init__(self) -> None:
+        self._sizes: Counter[Poller] = Counter()
+        self._poller_of: dict[int, Poller] = {}
+
+    @override
+    def subscribe(self, descr: int, callback: Callback, eventMask: int) -> None:
+        if descr not in self._poller_of:
+            with_room = (each for each, size in self._sizes.items() if size < SELECT_MAX)
+            poller = next(with_room, None) or createPoller("select")
+            self._poller_of[descr] = poller
+            self._sizes[poller] += 1
+        self._poller_of[descr].subscribe(descr, callback, eventMask)
+
+    @override
+    def unsubscribe(self, descr: int) -> None:
+        if (poller := self._poller_of.pop(descr, None)) is not None:
+            poller.unsubscribe(descr)
+            self._sizes -= Counter([poller])  # also forgets an empty poller, which Windows would refuse
+
+    @override
+    def poll(self, timeout: float) -> None:
+        if not self._sizes:
+            time.sleep(timeout)
+        elif len(self._sizes) > 1:
+            timeout = min(timeout, SPLIT_WAIT)
+        for poller in list(self._sizes):
+            if poller in self._sizes:  # a callback may have emptied it
+                poller.poll(timeout)
+            timeout = 0.0
 
 
 if sys.platform == "linux":

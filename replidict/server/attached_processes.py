@@ -5,13 +5,12 @@ Rules:
 1. When a process disconnects, its leases end at once. The node can't tell which leases the process was granted: a batch
    of its commands may still be in flight to the leader, or the answer may not have arrived. So the node ends every
    lease that the process has asked for, except those that the process has confirmed as ended.
-2. Only processes of the same user may attach.
+2. Only processes of the same user may attach. On Windows, those may that can read the key in the directory.
 """
 
 from __future__ import annotations
 
 import logging
-import os
 import socket
 from collections import deque
 from collections.abc import Callable, Collection
@@ -45,7 +44,7 @@ from replidict.server.feeds.log_feed import too_old
 from replidict.server.local_clients import LocalClients
 from replidict.server.relay import Relay
 from replidict.status import Status
-from replidict.transport import unix
+from replidict.transport import loopback, unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
 from replidict.version import LEVEL, OLDEST, release_of
@@ -78,6 +77,10 @@ class NodeProcessState(logging.Handler):
         `replidict serve` that wants to take over the node (`GiveWay`)."""
         self.users: Callable[[], list[int | None]] = list
         """Returns the ids of the connected processes."""
+
+    def take_over(self, message: msg.Leave | msg.GiveWay | None, sock: socket.socket) -> None:
+        """Pass a connection to the main thread (see `gone`). Called in the node's thread."""
+        self.gone.put((message, sock))
 
     @override
     def emit(self, record: logging.LogRecord) -> None:
@@ -139,13 +142,16 @@ class AttachedProcesses(CopyFeed[_Process]):
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
+        warn = partial(node.engine.state.warn, "attaching")
+        self._entrance: unix.UnixEntrance | loopback.LoopbackEntrance
         try:
-            self._listener = unix.listen(directory)
-            self._named = (directory / unix.NAME).stat()
+            if loopback.IS_USED:
+                self._entrance = loopback.LoopbackEntrance(directory, self._admit, warn, node.engine.poller)
+                node.after_step += (self._entrance.step,)
+            else:
+                self._entrance = unix.UnixEntrance(directory, self._admit, warn)
         except OSError as error:
-            raise ReplidictError(
-                f"{directory / unix.NAME}: this node can't be shared with other processes: {error}"
-            ) from error
+            raise ReplidictError(f"{directory}: this node can't be shared with other processes: {error}") from error
         super().__init__(node, cluster, "attached")
         self._directory = directory
         self._backups = backups
@@ -173,12 +179,12 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def _watch(self) -> None:
         events = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
-        self._node.engine.poller.subscribe(self._listener.fileno(), self._accept, events)
+        self._node.engine.poller.subscribe(self._entrance.listener.fileno(), self._accept, events)
 
     def _accept(self, fd: int, mask: int) -> None:
         engine = self._node.engine
         try:
-            sock = unix.accept(self._listener)
+            sock = unix.accept(self._entrance.listener)
         except OSError as error:
             if error.errno in OUT_OF_DESCRIPTORS:
                 # Stop polling for a while. The connection stays in the backlog, so the poller would report it again at
@@ -188,13 +194,14 @@ class AttachedProcesses(CopyFeed[_Process]):
             return
         try:
             sock.setblocking(False)
-            uid, pid = unix.peer_of(sock)
+            self._entrance.check(sock)
         except OSError:
             sock.close()
-            return
-        if uid != user_id() or len(self._processes) >= 2 * MOST:
-            why = "too many are connected" if uid == user_id() else "only this node's own user may attach"
-            engine.state.warn("attaching", f"refused process {pid} of user {uid}: {why}")
+
+    def _admit(self, sock: socket.socket, pid: int | None) -> None:
+        engine = self._node.engine
+        if len(self._processes) >= 2 * MOST:
+            engine.state.warn("attaching", f"refused process {pid} of user {user_id()}: too many are connected")
             sock.close()
             return
         process = _Process(pid)
@@ -335,7 +342,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             if process.successor is not None:
                 process.successor.add(process.connection.detach())
             elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
-                self._node_process.gone.put((process.leaves, process.connection.detach()))
+                self._node_process.take_over(process.leaves, process.connection.detach())
             else:
                 process.connection.close()
 
@@ -399,11 +406,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             for process in self._processes.values():
                 if process.attached:
                     self._send(process, msg.AttachRefused(text, try_again=True))
-        self._node.engine.poller.unsubscribe(self._listener.fileno())
-        self._listener.close()
+        self._node.engine.poller.unsubscribe(self._entrance.listener.fileno())
+        self._entrance.close()
         self._clients.close()
-        name = self._directory / unix.NAME
-        with suppress(OSError):  # the next node replaces the socket
-            if os.path.samestat(name.stat(), self._named):  # otherwise, the socket belongs to a newer node
-                name.unlink()
         super().close(failure)

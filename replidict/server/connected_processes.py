@@ -49,7 +49,7 @@ from replidict.version import LEVEL, release_of
 logger = Logger(__name__)
 
 CONNECTED_MAX = 256 if sys.platform == "win32" else 512 if descriptor_limit() < 2048 else 1024
-"""The maximum number of connected processes. On Windows, `select` can't watch more than 512 sockets in total.
+"""The maximum number of connected processes. On Windows, a node slows down beyond 512 sockets in total.
 Elsewhere, half of the usual 1,024 descriptors must remain for the node's files and for the program."""
 
 WAITING_MAX = 32

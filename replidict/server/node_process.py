@@ -12,7 +12,8 @@ Rules:
 4. Settings, including the secret, are sent through a socket. The command line names only this package and the
    directory.
 5. A frozen program has no interpreter to start. If PyInstaller has built it, a runtime hook lets the executable serve
-   as the node process. Any other program without an interpreter runs the node itself (`NodeInProgram`).
+   as the node process. Any other program without an interpreter runs the node itself (`NodeInProgram`). So does every
+   program on Windows, where the lock can't be passed on.
 """
 
 from __future__ import annotations

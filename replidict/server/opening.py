@@ -23,6 +23,7 @@ from replidict.server.node_runner import NodeRunner
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.storage.directory_lock import is_provisional
 from replidict.transport import unix
+from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
 
 
@@ -96,18 +97,17 @@ def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -
 def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Send a message to the process that runs the node. Returns its answer and any file descriptors sent with it. Both
     are empty if there is no such process."""
-    if sys.platform != "win32":
-        with suppress(OSError), unix.call(absolute(path)) as sock:
-            return exchange(sock, message)
+    with suppress(OSError), unix.call(absolute(path)) as sock:
+        return exchange(sock, message)
     return b"", []
 
 
 def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Like `_ask`, on an open connection. Raises `OSError` if that fails."""
-    if sys.platform == "win32":
-        raise NotImplementedError
     sock.settimeout(GIVE_WAY_WITHIN)
     sock.sendall(frame(msg.encode(message)))
+    if sys.platform == "win32" or loopback.IS_USED:  # the lock can't be sent, so the other process releases it
+        return sock.recv(4096), []
     reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)

@@ -3,8 +3,9 @@
 One program's side of a dict that several processes on the same machine share.
 
 The node process inherits the resource limits and the control group of the program that started it, so a service manager
-stops both together. If a frozen or embedded Python has no interpreter to start, the first program runs the node itself,
-and another one takes over when it exits. A child that was forked from such a program can't take over.
+stops both together. On Windows, and if a frozen or embedded Python has no interpreter to start, the first program runs
+the node itself, and another one takes over when it exits. A child that was forked from such a program can't take over.
+If such a program is killed, its leases last until their ttl ends, because the next node doesn't know of them.
 
 Rules:
 
@@ -61,6 +62,9 @@ from replidict.transport.sockets import OUT_OF_DESCRIPTORS
 
 TRY_AGAIN = 0.5
 """If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
+
+STAND_BACK = 3.0
+"""For how long a program whose node has given way leaves the directory to the other process, in seconds."""
 
 PER_PROGRAM = ("history_entries", "history_bytes", "switch_interval")
 """The options that concern only a program's own copy, so they may differ from the node's."""
@@ -330,9 +334,10 @@ class AttachedRunner(RemoteRunner):
         try:
             sock = unix.call(self.path)
         except PermissionError as error:
+            user = "a user" if sys.platform == "win32" else f"user {user_id()} now,"
             raise StorageError(
-                f"{self.path}: this process runs as user {user_id()} now, who may not use this directory: open the "
-                "dict as the user whose processes share it"
+                f"{self.path}: this process runs as {user} who may not use this directory: open the dict as the user "
+                "whose processes share it"
             ) from error
         except OSError:
             sock = None
@@ -361,6 +366,8 @@ class AttachedRunner(RemoteRunner):
         the directory's lock if another process has handed it over."""
         if self._settings is None or clock() < self._start_at:
             return False
+        if self._in_program is not None and clock() < self._in_program.gave_way_at + STAND_BACK:
+            return False
         if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
             return False
         reap(self._node_pid)
@@ -388,7 +395,7 @@ class AttachedRunner(RemoteRunner):
         return True
 
     def _seek(self) -> socket.socket | None:
-        """Return a connection to the node, or None. The copy's thread calls this, so it must not block."""
+        """Return a connection to the node, or None. The copy's thread calls this, so it must not block for long."""
         sock = self._unused
         self._unused = None
         try:
@@ -403,7 +410,7 @@ class AttachedRunner(RemoteRunner):
             self._log_throttle.log("start", now, str(error))
         if sock is not None:
             sock.setblocking(False)
-            _, self._node_pid = unix.peer_of(sock)
+            self._node_pid = unix.process_at(sock)
         return sock
 
     # -- closing ------------------------------------------------------------------------------------------------------
@@ -443,7 +450,7 @@ class AttachedRunner(RemoteRunner):
             if sock is not None:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_WR)
-                _, copy = unix.peer_of(sock)
+                pid = unix.process_at(sock)
                 # A uWSGI worker must not wait here: it might get a second signal, and hang.
                 unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else seconds)
-                reap(copy)
+                reap(pid)

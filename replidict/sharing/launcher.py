@@ -6,11 +6,14 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
-from queue import Empty
 from typing import TYPE_CHECKING
+
+from typing_extensions import override
 
 from replidict.errors import ReplidictError
 from replidict.machine.codec import Codec
@@ -21,8 +24,10 @@ from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.server.attached_processes import NodeProcessState
 from replidict.server.discover_source import Source
 from replidict.server.node_process import ANSWER_MARK, open_shared
+from replidict.server.node_runner import NodeRunner
 from replidict.sharing.offers import discover_answers
 from replidict.storage.directory import Directory
+from replidict.transport import loopback
 from replidict.transport.framing import frame
 
 if TYPE_CHECKING or sys.platform != "win32":
@@ -160,6 +165,8 @@ def reap(pid: int | None) -> None:
 
 def node_command() -> list[str] | None:
     """Return the command that starts a node process, without the directory, or None if there is none (rule 5)."""
+    if loopback.IS_USED:
+        return None
     if (option := getattr(sys, "_replidict_node_option", None)) is not None:  # set by the hook for PyInstaller
         return [sys.executable, option, "start"]
     if getattr(sys, "frozen", False) or "__compiled__" in globals():  # Nuitka sets only the latter
@@ -172,18 +179,37 @@ def node_command() -> list[str] | None:
     return None
 
 
+class _StateInProgram(NodeProcessState):
+    """The state of a node that has no main thread to take over connections."""
+
+    def __init__(self, settings: msg.NodeSettings, give_way: Callable[[], None]) -> None:
+        super().__init__(settings)
+        self._give_way = give_way
+
+    @override
+    def take_over(self, message: msg.Leave | msg.GiveWay | None, sock: socket.socket) -> None:
+        if isinstance(message, msg.GiveWay):
+            self._give_way()
+        sock.close()
+
+
 class NodeInProgram:
     """The node of a shared dict, in a program that can't start a node process (rule 5). The program attaches to it like
     all others. When the program closes its dict, one of the others takes over."""
 
+    _runner: NodeRunner | None = None
+
     def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec, source: Source | None) -> None:
         """Open the node. Raises the same errors as `NodeRunner`, or `AttachOnlyError`."""
-        self._process = NodeProcessState(settings)
-        self._runner = open_shared(directory, self._process, codec, source)
+        self.gave_way_at = -inf
+        """When the node stopped because another process wants to run it."""
+        self._runner = open_shared(directory, _StateInProgram(settings, self._give_way), codec, source)
+
+    def _give_way(self) -> None:
+        self.gave_way_at = clock()
+        self.close()
 
     def close(self) -> None:
         """Close the node, and all connections to it."""
-        self._runner.close()
-        with suppress(Empty):
-            while True:
-                self._process.gone.get_nowait()[1].close()
+        if self._runner is not None:  # otherwise it is still being opened, and the other process asks again
+            self._runner.close()

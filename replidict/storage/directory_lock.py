@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 import os
-import sys
 import time
 import weakref
 from collections.abc import Sequence
@@ -61,7 +60,7 @@ def is_provisional(directory: Path) -> bool:
 
 def in_use(directory: Path) -> InUseError:
     """Return the error for a directory that is already locked."""
-    share = "" if sys.platform == "win32" else ", or pass share=True wherever the directory is opened"
+    share = ", or pass share=True wherever the directory is opened"
     if any(each.holds(directory) for reference in _locks.keyrefs() if (each := reference()) is not None):
         return InUseError(
             f"{directory} is in use by another ReplicatedDict of this process, perhaps from an earlier run of a "

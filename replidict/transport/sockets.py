@@ -257,7 +257,7 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
     failed: OSError | None = None
     for family, target in targets:
         try:
-            sockets.append(_listener(family, target))
+            sockets.append(listener_at(family, target))
         except OSError as error:
             # The name may also resolve to addresses that this machine doesn't have, such as ::1 if IPv6 is off. Skip
             # those: one address that works is enough. After any other error, give up. For example, if an address is in
@@ -298,7 +298,8 @@ def closed_on_error(sock: socket.socket) -> Iterator[socket.socket]:
         raise
 
 
-def _listener(family: socket.AddressFamily, target: Any) -> socket.socket:
+def listener_at(family: socket.AddressFamily, target: Any) -> socket.socket:
+    """Return a non-blocking socket that listens at one socket address. Raises `OSError` on failure."""
     with closed_on_error(open_closed_in_child(lambda: socket.socket(family, socket.SOCK_STREAM))) as sock:
         listen_alone(sock)
         if family == socket.AF_INET6:
@@ -318,6 +319,15 @@ def dial(target: Target, timeout: float = 0.0) -> socket.socket:
         with suppress(BlockingIOError, InterruptedError):
             sock.connect(target[1])
     return sock
+
+
+def receive_exactly(sock: socket.socket, size: int) -> bytes:
+    """Wait for `size` bytes. Returns fewer if the other end closes the connection."""
+    parts = bytearray()
+    # MSG_WAITALL can't replace this loop: on a socket with a timeout, it may return fewer bytes.
+    while len(parts) < size and (part := sock.recv(size - len(parts))):
+        parts += part
+    return bytes(parts)
 
 
 def connected(sock: socket.socket) -> bool:

@@ -1,12 +1,13 @@
-"""Connections between processes on the same machine, through a Unix socket in the node's directory.
+"""Connections between processes on the same machine, through a Unix socket in the node's directory. On Windows, a
+port takes the place of that socket (see `loopback`), and the connections are used in the same way.
 
 Rules:
 
 1. The socket's mode is set to 0600 before it is renamed into place. The process at the other end of a connection must
    have the same user id, as reported by the operating system.
 2. If a killed process has left its socket behind, the next process that listens replaces it in one atomic step.
-3. Only `ask` and `await_end` block. A `UnixConnection` that has failed is only marked as `dead`. Its owner closes it
-   later, and never during a poll.
+3. Only `ask`, `receive` and `await_end` block. A `UnixConnection` that has failed is only marked as `dead`.
+   Its owner closes it later, and never during a poll.
 4. A forked child closes these sockets. Otherwise the child would keep a connection open after its parent has died, and
    the process at the other end would not notice the death.
 """
@@ -28,15 +29,25 @@ from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.operating_system import DIRECTORY, user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
+
+from replidict.errors import StorageError
+from replidict.options import FRAME_MAX
+from replidict.runtime import nonblocking
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
 from replidict.runtime.threads import clock
+from replidict.transport import loopback
 from replidict.transport.framing import FrameReader, WireError, frame
-from replidict.transport.sockets import closed_on_error
+from replidict.transport.sockets import closed_on_error, receive_exactly
 
 NAME = "attach"
 """The name of the socket in a node's directory."""
 
 PATH_MAX = 100
 """The longest socket path to use, in bytes. Linux accepts up to 107, and other systems up to 103."""
+
+TEMPORARY_MAX = PATH_MAX - len(f"/replidict-12345678/d/{NAME}.new")
+"""The longest path of a temporary folder in which `_linked` has room, in bytes."""
 
 READ_BYTES = 64 * 1024
 FULL_BYTES = 1024 * 1024
@@ -47,22 +58,35 @@ BACKLOG = 128
 
 @contextmanager
 def _short(directory: Path, name: str) -> Iterator[str]:
-    """Yield a path to the file `name` in `directory` that is short enough for a socket. Raises `ReplidictError` if
-    there is none, or `OSError` if the directory can't be opened."""
+    """Yield a path to the file `name` in `directory` that is short enough for a socket. Raises `OSError` if there is
+    none."""
     path = str(directory / name)
     if len(os.fsencode(path)) <= PATH_MAX:
         yield path
         return
     descriptor = os.open(directory, os.O_RDONLY | DIRECTORY)
     try:
-        if not os.path.isdir(f"/proc/self/fd/{descriptor}"):
-            raise ReplidictError(
-                f"{path}: too long for a socket, of which this system takes {PATH_MAX} bytes: share a dict in a "
-                "directory with a shorter path"
-            )
-        yield f"/proc/self/fd/{descriptor}/{name}"
+        if os.path.isdir(f"/proc/self/fd/{descriptor}"):
+            yield f"/proc/self/fd/{descriptor}/{name}"
+        else:
+            with _linked(directory) as link:
+                yield str(link / name)
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def _linked(directory: Path) -> Iterator[Path]:
+    """Yield a short path of a temporary link to a directory. No other user can replace the link."""
+    import tempfile
+
+    parent = tempfile.gettempdir()
+    if len(os.fsencode(parent)) > TEMPORARY_MAX:
+        parent = "/tmp"
+    with tempfile.TemporaryDirectory(prefix="replidict-", dir=parent) as folder:
+        link = Path(folder, "d")
+        link.symlink_to(directory.absolute())
+        yield link
 
 
 def listen(directory: Path) -> socket.socket:
@@ -80,9 +104,42 @@ def listen(directory: Path) -> socket.socket:
     return sock
 
 
+class UnixEntrance:
+    """The socket of a node's directory. Only the node's thread may use it."""
+
+    def __init__(
+        self, directory: Path, admit: Callable[[socket.socket, int | None], None], warn: Callable[[str], None]
+    ) -> None:
+        """Listen in a directory that the caller has locked. `admit` gets each connection that passes `check`, with the
+        id of its process if that is known. `warn` is told why one is refused. Raises `OSError` on failure."""
+        self._admit = admit
+        self._warn = warn
+        self._path = directory / NAME
+        with closed_on_error(listen(directory)) as self.listener:
+            self._named = self._path.stat()
+
+    def check(self, sock: socket.socket) -> None:
+        """Admit a new caller, or refuse it (rule 1). Raises `OSError` if the connection has failed."""
+        uid, pid = peer_of(sock)
+        if uid == user_id():
+            self._admit(sock, pid)
+        else:
+            self._warn(f"refused process {pid} of user {uid}: only this node's own user may attach")
+            sock.close()
+
+    def close(self) -> None:
+        """Stop listening."""
+        self.listener.close()
+        with suppress(OSError):  # the next node replaces the socket
+            if os.path.samestat(self._path.stat(), self._named):  # otherwise, the socket belongs to a newer node
+                self._path.unlink()
+
+
 def call(directory: Path) -> socket.socket:
     """Connect to the process that listens in a directory. Raises `OSError` if there is none, or `StorageError` if that
     process belongs to another user."""
+    if loopback.IS_USED:
+        return loopback.call(directory)
     with closed_on_error(_socket()) as sock:
         sock.setblocking(False)
         with _short(directory, NAME) as path:
@@ -96,25 +153,16 @@ def call(directory: Path) -> socket.socket:
 def ask(sock: socket.socket, body: bytes, seconds: float) -> bytes:
     """Send a frame, and wait for the answer. Returns the answer's body, or empty bytes if the other end closes the
     connection first. Raises `OSError` if the connection fails or the other end is silent for `seconds`."""
-    sock.settimeout(seconds)
+    sock.settimeout(system_timeout(seconds))
     sock.sendall(frame(body))
     return receive(sock)
 
 
 def receive(sock: socket.socket) -> bytes:
     """Wait for a frame, and return its body, or empty bytes if the other end closes the connection first."""
-    size = int.from_bytes(_read(sock, 4), "big")
-    answer = _read(sock, size)
+    size = int.from_bytes(receive_exactly(sock, 4), "big")
+    answer = receive_exactly(sock, size)
     return answer if len(answer) == size else b""
-
-
-def _read(sock: socket.socket, size: int) -> bytes:
-    """Read `size` bytes, or fewer if the other end closes the connection."""
-    parts = bytearray()
-    # MSG_WAITALL can't replace this loop: on a socket with a timeout, it may return fewer bytes.
-    while len(parts) < size and (part := sock.recv(size - len(parts))):
-        parts += part
-    return bytes(parts)
 
 
 def await_end(sock: socket.socket, seconds: float) -> None:
@@ -136,10 +184,7 @@ def accept(listener: socket.socket) -> socket.socket:
 
 def _socket() -> socket.socket:
     if sys.platform == "win32":
-        raise ReplidictError(
-            "processes can't share a dict on Windows: open it in one of them, without share=True, or let each be a "
-            "member of a cluster, with a directory and an address of its own"
-        )
+        raise NotImplementedError
     return open_closed_in_child(lambda: socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
 
 
@@ -151,6 +196,11 @@ def peer_of(sock: socket.socket) -> tuple[int, int | None]:
         return uid, pid
     data = sock.getsockopt(0, 1, 76)  # LOCAL_PEERCRED gives `struct xucred`: version, uid, groups
     return struct.unpack_from("II", data)[1], None
+
+
+def process_at(sock: socket.socket) -> int | None:
+    """Return the id of the process at the other end, or None if the operating system doesn't report it."""
+    return None if loopback.IS_USED else peer_of(sock)[1]
 
 
 class UnixConnection:

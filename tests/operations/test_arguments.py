@@ -225,7 +225,7 @@ def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatc
             pass  # the node doesn't listen here
         with pytest.raises(ReplidictError, match=f"can't listen on {listen}, which listen= names: .*in use"):
             ReplicatedDict(tmp_path / "other", address="127.0.0.1:1", listen=listen)
-    monkeypatch.setattr(sockets, "_listener", Mock(side_effect=OSError(errno.EADDRNOTAVAIL, "not here")))
+    monkeypatch.setattr(sockets, "listener_at", Mock(side_effect=OSError(errno.EADDRNOTAVAIL, "not here")))
     with pytest.raises(ReplidictError, match=r"no such address: .* add listen='0\.0\.0\.0:7001'"):
         ReplicatedDict(tmp_path / "other", address="127.0.0.1:7001")
 

@@ -6,7 +6,6 @@ import errno
 import os
 import select
 import socket
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import pairwise
@@ -14,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from replidict import ReplicatedDict, ReplidictError
 from replidict.runtime.operating_system import BINARY, clock, lock, pipe, read_at, socket_error, sync, unlock, write_at
 from replidict.transport import sockets
 
@@ -61,7 +59,7 @@ def test_a_pipe_wakes_a_poll() -> None:
 
 
 def _listener(port: int) -> socket.socket:
-    sock = sockets._listener(socket.AF_INET, ("127.0.0.1", port))
+    sock = sockets.listener_at(socket.AF_INET, ("127.0.0.1", port))
     sock.setblocking(True)
     return sock
 
@@ -91,12 +89,3 @@ def test_the_clock_has_small_steps() -> None:
     """The clock's resolution is better than a millisecond."""
     moments = sorted({clock() for _ in range(100_000)})
     assert min(later - earlier for earlier, later in pairwise(moments)) < 0.001
-
-
-def test_windows_shares_no_dict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Windows, `share=True` and `attach` raise an error that says what to do instead."""
-    monkeypatch.setattr(sys, "platform", "win32")
-    with pytest.raises(ReplidictError, match=r"on Windows: open it in one of them, without share=True"):
-        ReplicatedDict[str, int](tmp_path, share=True)
-    with pytest.raises(ReplidictError, match=r"on Windows: open it in one of them, without share=True"):
-        ReplicatedDict.attach(tmp_path)

@@ -3,16 +3,19 @@
 import socket
 from contextlib import ExitStack
 
+import pytest
 from pysyncobj.poller import POLL_EVENT_TYPE
 
-from replidict.runtime.poller import FEW, make_poller
+from replidict.runtime.poller import FEW, SplitPoller, make_poller
 
 READ = POLL_EVENT_TYPE.READ
 WRITE = POLL_EVENT_TYPE.WRITE
 
 
-def test_events_arrive_for_many_sockets_until_they_are_unsubscribed():
-    poller = make_poller()
+@pytest.mark.parametrize("make", [make_poller, SplitPoller])
+def test_events_arrive_for_many_sockets_until_they_are_unsubscribed(make, monkeypatch):
+    monkeypatch.setattr("replidict.runtime.poller.SELECT_MAX", FEW)
+    poller = make()
     seen = {}
 
     def events():

@@ -295,6 +295,19 @@ def test_a_long_path(tmp_path: Path) -> None:
         assert host.get("a", linearizable=True) == 1
 
 
+@pytest.mark.parametrize("temporary", ["", "t" * 100])
+def test_a_long_path_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, temporary: str) -> None:
+    """On macOS, a link in a temporary folder shortens the path, even if that folder's own path is long."""
+    is_folder = os.path.isdir
+    monkeypatch.setattr(os.path, "isdir", lambda path: not str(path).startswith("/proc") and is_folder(path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / temporary) if temporary else None)
+    path = tmp_path / ("x" * 100)
+    with served(path) as host, opened(path) as other:
+        other["a"] = 1
+        assert host["a"] == 1
+        assert (path / unix.NAME).is_socket()
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_another_user_is_refused(tmp_path: Path) -> None:
     """A process of another user is refused, even if the file modes would let it connect."""

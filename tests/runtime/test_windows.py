@@ -1,0 +1,41 @@
+"""Durations and paths that only Windows has trouble with. `make windows` runs these tests, too."""
+
+import sys
+
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.archive.urls import place_at
+from replidict.contrib.settings import parse_url
+from replidict.testing.cluster import free_addresses
+from tests.support.share import opened
+
+YEAR = 365 * 86_400
+
+
+def test_durations_may_exceed_the_systems_longest_wait(tmp_path):
+    """Windows can't wait for more than 49 days, or 24 on a socket."""
+    (address,) = free_addresses(1)
+    with (
+        opened(tmp_path, address=address, timeout=YEAR) as shared,
+        ReplicatedDict.connect(address, timeout=YEAR) as connected,
+    ):
+        for d in (shared, connected):
+            d.submit("key", 1).result(YEAR)
+            d.queue("jobs").put("later", delay=YEAR)
+            assert d.lock(f"lock of {id(d)}").acquire(timeout=YEAR)
+            assert d.get("key", linearizable=True) == 1
+
+
+def test_a_url_may_have_a_drive(tmp_path):
+    """`replidict:///C:/folder` and `file:///C:/folder` name that folder."""
+    assert parse_url(tmp_path.as_uri().replace("file:", "replidict:"))["path"] == tmp_path.as_posix()
+    assert place_at(tmp_path.as_uri()).path == tmp_path
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows has such paths")
+def test_a_path_may_begin_with_a_host(tmp_path):
+    """In its URI, a network share has a host, which SQLite refuses. So does a path with the prefix for long ones."""
+    with ReplicatedDict(rf"\\?\{tmp_path}\d") as d:
+        d["key"] = 1
+        assert d.backup(rf"\\?\{tmp_path}\backup.db").keys == 1
