@@ -39,7 +39,10 @@ from replidict.operations.quotas import max_bytes_of as max_bytes_of
 from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option
-from replidict.runtime.operating_system import SECONDS_MAX as SECONDS_MAX, path_in_url as path_in_url, signal_self as signal_self, system_timeout as system_timeout
+from replidict.runtime.operating_system import SECONDS_MAX as SECONDS_MAX
+from replidict.runtime.operating_system import path_in_url as path_in_url
+from replidict.runtime.operating_system import signal_self as signal_self
+from replidict.runtime.operating_system import system_timeout as system_timeout
 from replidict.security import read_secret as read_secret
 from replidict.security import token_text as token_text
 from replidict.status import Quota

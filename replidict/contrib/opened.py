@@ -26,11 +26,10 @@ from pathlib import Path
 from typing import Any
 
 from replidict import AccessDenied, ReadTimeout, ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, seconds_of, with_timeout
+from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, seconds_of, system_timeout, with_timeout
 from replidict.contrib.entries import TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
-from replidict.api.for_adapters import system_timeout
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE = signature(ReplicatedDict)

@@ -17,8 +17,7 @@ from typing import Any, TypeAlias
 from urllib.parse import parse_qs, urlsplit
 
 from replidict import Options, SecurityError
-from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, read_secret, token_text
-from replidict.api.for_adapters import path_in_url
+from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, path_in_url, read_secret, token_text
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 

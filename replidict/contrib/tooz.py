@@ -42,10 +42,10 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
+from replidict.api.for_adapters import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import argument_of, parse_url
-from replidict.api.for_adapters import SECONDS_MAX
 
 GROUPS = "tooz/groups/"
 """The prefix of the keys of groups."""

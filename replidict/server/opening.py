@@ -22,7 +22,6 @@ from replidict.server.joining import Joiner, joiner
 from replidict.server.node_runner import NodeRunner
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.storage.directory_lock import is_provisional
-from replidict.transport import unix
 from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
 

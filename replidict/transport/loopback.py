@@ -31,7 +31,6 @@ from functools import partial
 from pathlib import Path
 
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
-
 from replidict.runtime.threads import clock
 from replidict.transport.proofs import Side, sides_of, transcript_of
 from replidict.transport.sockets import closed_on_error, dial, listener_at, receive_exactly

@@ -23,18 +23,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from replidict.errors import ReplidictError, StorageError
-from replidict.options import FRAME_MAX
-from replidict.runtime import nonblocking
-from replidict.runtime.fork_hooks import open_closed_in_child
-from replidict.runtime.operating_system import DIRECTORY, user_id
-from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
-
 from replidict.errors import StorageError
 from replidict.options import FRAME_MAX
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
+from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
 from replidict.transport import loopback
 from replidict.transport.framing import FrameReader, WireError, frame

@@ -39,11 +39,11 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.api.for_adapters import signal_self
 from replidict.contrib.celery.site import PREFIX, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
 from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
-from replidict.api.for_adapters import signal_self
 
 LIFETIME = 0.5
 """How long the sender's key lasts, as a fraction of `ttl`. The rest of `ttl` is left for an election, in case the
