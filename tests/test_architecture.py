@@ -257,7 +257,7 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
-    helpers = {f"contrib.{name}" for name in ("calls", "entries", "keys", "opened", "quota", "settings")}
+    helpers = {f"contrib.{name}" for name in ("caching", "calls", "entries", "keys", "opened", "quota", "settings")}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1

@@ -20,7 +20,7 @@ from replidict.copy.leases import do_nothing, milliseconds
 from replidict.copy.proposals import Write
 from replidict.copy.queries import Find, Pairs, Query, pack_text
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import ClosedError, EncodingError, HistoryLost
+from replidict.errors import ClosedError, EncodingError, HistoryLost, TooLarge
 from replidict.errors import printable as printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import Touch
@@ -261,6 +261,15 @@ def fits(d: ReplicatedDict[str, Any], key: str) -> bool:
         d._core.keyspace.encode(key)
     except EncodingError:
         return False
+    return True
+
+
+def can_encode(d: ReplicatedDict[str, Any], value: Any) -> bool:
+    """Whether the dict's codec accepts a value, however large it is. Never blocks."""
+    try:
+        d._core.codec.encode(value)
+    except EncodingError as error:
+        return isinstance(error, TooLarge)
     return True
 
 

@@ -6,8 +6,7 @@ Rules:
    different machine. `linearizable=False` turns this off.
 2. Each serializer has its own key prefix, so a value that was stored without pickle is never unpickled.
 3. If the dict is full or a value is too large, a write returns what cachelib specifies for an error of the backend, and
-   logs a warning. A value that is too large removes the outdated one, except for a session, which raises the error.
-   With `max_bytes`, any entry may be evicted, so every failed write removes the outdated value.
+   the key doesn't keep its old value. Sessions have rules of their own (see `caching`).
 """
 
 from __future__ import annotations
@@ -18,19 +17,20 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, TypeVar, cast
 
+import msgspec
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer, RedisSerializer
 from typing_extensions import override
 
 from replidict import DictFull, DiskFull, EncodingError, ReplicatedDict, ReplidictError
 from replidict.api.for_adapters import max_bytes_of
+from replidict.contrib.caching import drop_or_raise, replace_entries, storable
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
-from replidict.contrib.entries import TimedEntries, lacks_room, log_dropped, ttl_of
+from replidict.contrib.entries import TimedEntries, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
 from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
 from replidict.contrib.settings import dict_and_settings, linearizable_of
-from replidict.errors import ValueTooLarge
 
 _DEFAULT_PREFIX = "cachelib/"
 
@@ -163,16 +163,15 @@ class ReplidictCache(BaseCache):
     @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
         self._ensure_quota(mapping)
-        entries = self._entries
-        made = {key: self._key(key) for key in mapping}
+        keys = {self._key(key): key for key in mapping}
+        values = {made: mapping[key] for made, key in keys.items()}
+        sessions = {made for made, key in keys.items() if _is_session(key)}
+        ttl = self._ttl(timeout)
         with self._refusing():
-            failed = entries.store({made[key]: self._stored(mapping[key]) for key in made}, self._ttl(timeout))
-            for key in made:
-                if made[key] in failed:
-                    _drop_or_raise(failed[made[key]], key)
-        if outdated := [key for key, error in failed.items() if isinstance(error, ValueTooLarge) or self._max_bytes]:
-            entries.delete_many(outdated)
-        return [key for key in made if made[key] not in failed]
+            failed = replace_entries(
+                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+            )
+        return [key for key in mapping if self._key(key) not in failed] if failed else list(mapping)
 
     @override
     @guarded
@@ -180,21 +179,23 @@ class ReplidictCache(BaseCache):
         self._ensure_quota([key])
         with self._refusing():
             try:
-                return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
+                return self._entries.add(self._key(key), self._stored(key, value), self._ttl(timeout))
             except ReplidictError as error:
-                _drop_or_raise(error, key)
+                drop_or_raise(error, _is_session(key))
                 return False
 
     def _ensure_quota(self, keys: Iterable[str]) -> None:
         """Apply `max_bytes` before these keys are written."""
         if self._max_bytes:
-            if any(f"{key}".startswith(_SESSIONS) for key in keys):
+            if any(map(_is_session, keys)):
                 warn_of_sessions(self._prefix)
             if self._prefix == _DEFAULT_PREFIX:
                 warn_of_sharing(self._opener(), self._prefix)
             ensure_quota(self._opener(), self._own, self._max_bytes, within=self._prefix)
 
-    def _stored(self, value: Any) -> Any:
+    def _stored(self, key: str, value: Any) -> Any:
+        if self.serializer is None and _is_session(key):
+            return storable(self._opener(), value, msgspec.to_builtins)  # Flask-Session's other stores use msgspec
         if self.serializer is None or type(value) is int:
             return value
         dumped = self.serializer.dumps(value)
@@ -242,8 +243,5 @@ class ReplidictCache(BaseCache):
         return True
 
 
-def _drop_or_raise(error: ReplidictError, key: str) -> None:
-    """Log that there is no room for an entry, or raise the error (rule 3)."""
-    if not lacks_room(error) or (isinstance(error, ValueTooLarge) and f"{key}".startswith(_SESSIONS)):
-        raise error
-    log_dropped(error)
+def _is_session(key: object) -> bool:
+    return f"{key}".startswith(_SESSIONS)

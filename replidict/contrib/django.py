@@ -13,7 +13,7 @@ Rules:
 3. Reads include every write that has completed in any process, because a user's next request may be handled by a
    different worker. The option `linearizable` turns this off.
 4. If the dict is full or a value is too large, a write fails as it does with memcached: it raises no error, and a key
-   doesn't keep its old value. A session has no other copy, so saving one raises the error instead.
+   doesn't keep its old value. Sessions have rules of their own (see `caching`).
 5. `MAX_ENTRIES` counts and evicts only the entries with the alias's own `KEY_PREFIX`. Aliases often have the same one,
    so a session is evicted only to make room for another session.
 """
@@ -35,10 +35,12 @@ from django.core.cache import caches
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.core.cache.backends.redis import RedisSerializer
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
 from replidict.api.for_adapters import max_bytes_of, outermost, redacted
+from replidict.contrib.caching import drop_or_raise, replace_entries, storable
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import (
     DEADLINES,
@@ -46,8 +48,6 @@ from replidict.contrib.entries import (
     TimedEntries,
     before_a_write,
     copy_for,
-    lacks_room,
-    log_dropped,
     prefixes_of,
     ttl_of,
 )
@@ -174,8 +174,10 @@ class ReplidictCache(BaseCache):
         expires."""
         return ttl_of(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
 
-    def _stored(self, value: Any) -> Any:
-        return value if self._pickles is None else self._pickles.dumps(value)
+    def _stored(self, key: Any, value: Any) -> Any:
+        if self._pickles is not None:
+            return self._pickles.dumps(value)
+        return storable(self._dict, value, _as_in_the_database) if _is_session(key) else value
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -227,32 +229,30 @@ class ReplidictCache(BaseCache):
     @guarded
     def _store(self, data: Mapping[Any, Any], timeout: Any, version: int | None) -> list[Any]:
         """Store entries, and return the keys that could not be stored."""
-        entries = self._entries
         keys = {self.make_and_validate_key(key, version): key for key in data}
-        pairs = {made: self._stored(data[key]) for made, key in keys.items()}
+        values = {made: data[key] for made, key in keys.items()}
+        sessions = {made for made, key in keys.items() if _has_no_other_copy(key)}
         if (ttl := self._ttl(timeout)) != 0:
             self._make_room(keys)
         with self._refusing:
-            failed = entries.store(pairs, ttl)
-            for made, error in failed.items():
-                _drop_or_raise(error, keys[made])
-        if failed:
-            entries.delete_many(failed)
-        return [keys[made] for made in failed]
+            failed = replace_entries(
+                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+            )
+        return [key for made, key in keys.items() if made in failed]
 
     @override
     @guarded
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made = self.make_and_validate_key(key, version)
         ttl = self._ttl(timeout)
-        stored = self._stored(value)
+        stored = self._stored(key, value)
         if ttl != 0:
             self._make_room({made: key})
         with self._refusing:
             try:
                 return self._entries.add(made, stored, ttl)
             except ReplidictError as error:
-                _drop_or_raise(error, key)
+                drop_or_raise(error, _has_no_other_copy(key))
                 return False
 
     @override
@@ -386,11 +386,15 @@ def _is_session(key: object) -> bool:
     return isinstance(key, str) and key.startswith(SESSIONS)
 
 
-def _drop_or_raise(error: ReplidictError, key: Any) -> None:
-    """Log that there is no room for an entry. Raise any other error, and also this one for a session (rule 4)."""
-    if not lacks_room(error) or (_is_session(key) and not key.startswith(CACHED_DB)):
-        raise error
-    log_dropped(error)
+def _has_no_other_copy(key: Any) -> bool:
+    """Whether this is the key of a session that is not in the database, too."""
+    return _is_session(key) and not key.startswith(CACHED_DB)
+
+
+def _as_in_the_database(value: Any) -> Any:
+    """Return a value of a session as Django's other engines would read it back."""
+    serializer = import_string(settings.SESSION_SERIALIZER)()
+    return serializer.loads(serializer.dumps({"value": value}))["value"]
 
 
 class SessionStore(CacheSessionStore):
@@ -399,6 +403,9 @@ class SessionStore(CacheSessionStore):
     Django's own engine takes any error of the cache for a missing session, and deletes the user's cookie. This one
     raises the error instead, so the request fails, and the user is still logged in when the cluster is back. Both
     engines store sessions in the same way.
+
+    Without `pickle`, a value of a type that the dict doesn't store is converted by `SESSION_SERIALIZER`, as it is for
+    the database. So a member of a `TextChoices`, for instance, comes back as a plain str.
     """
 
     _cache: BaseCache

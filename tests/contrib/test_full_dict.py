@@ -1,9 +1,15 @@
-"""What the caches do when the dict is full, or a value is too large."""
+"""What the caches do when the dict is full, or can't take a value as it is."""
 
 import math
+from collections import OrderedDict
 from dataclasses import replace
+from datetime import date
+from enum import StrEnum
+from http import HTTPStatus
 
 import pytest
+from django.conf import global_settings
+from django.utils.safestring import mark_safe
 
 from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.contrib import entries
@@ -50,12 +56,15 @@ def test_a_django_session_is_not_lost_silently(small):
 
 
 def test_cachelib_returns_its_results_for_errors(small):
-    """The key keeps its value, because it may be a session."""
+    """No key keeps an outdated value, except for a session, which raises the error."""
     cache = ReplidictCache(small)
-    cache.set("a", 1)
+    cache.set_many({"a": 1, "session:id": 1})
     leave_room(small, 0)
-    found = cache.set("a", LARGE), cache.set_many({"b": 1}), cache.add("c", 1), cache.inc("d"), cache.inc("a")
-    assert found == (False, [], False, None, 2)
+    found = cache.set_many({"b": 1}), cache.add("c", 1), cache.inc("d"), cache.inc("a"), cache.set("a", LARGE)
+    assert found == ([], False, None, 2, False)
+    with pytest.raises(DictFull):
+        cache.set("session:id", LARGE)
+    assert cache.get_many("a", "session:id") == [None, 1]
 
 
 def test_an_entry_without_room_for_its_deadline_is_added(small):
@@ -79,3 +88,36 @@ def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, res
         cache.set(session, huge)
     assert [*map(cache.get, ["a", "b", "c", session])] == [1, None, 3, "kept"]
     assert caplog.text.count("the cache can't store new entries: a value of") == 1
+
+
+@pytest.mark.parametrize("make", [django_cache, ReplidictCache])
+@pytest.mark.parametrize("pickle", [False, True])
+@pytest.mark.filterwarnings("ignore:An exception has been raised during a pickling")
+def test_a_value_that_cannot_be_encoded_removes_the_outdated_ones(small, make, pickle):
+    """Callers such as Flask-Caching and Django's engine `cached_db` only log the error."""
+    cache = make(small, pickle=pickle)
+    cache.set_many({"a": 1, "b": 1})
+    with pytest.raises((EncodingError, TypeError)):
+        cache.set_many({"a": 2, "b": (each for each in "no pickle")})
+    assert [*map(cache.get, "ab")] == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("make", "key", "text"),
+    [
+        (django_cache, "django.contrib.sessions.cacheid", mark_safe("<b>")),
+        (django_cache, "django.contrib.sessions.cached_dbid", mark_safe("<b>")),
+        (ReplidictCache, "session:id", "<b>"),
+    ],
+)
+def test_a_session_takes_what_other_stores_take(small, monkeypatch, make, key, text):
+    """Only the parts that the dict doesn't store are converted. What no store takes is refused by its path."""
+    monkeypatch.setattr("replidict.contrib.django.settings", global_settings)
+    step = StrEnum("Step", "ADDRESS").ADDRESS
+    day = date(2026, 1, 1)
+    cache = make(small)
+    for write in (cache.add, cache.set):
+        write(key, {step: [(HTTPStatus.OK, day)], "form": OrderedDict({1: text})})
+        assert repr(cache.get(key)) == repr({"address": [(200, day)], "form": {1: "<b>"}})
+    with pytest.raises(EncodingError, match=r"at \['user'\]"):
+        cache.set(key, {"step": step, "user": object()})

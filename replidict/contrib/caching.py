@@ -1,0 +1,64 @@
+"""What the caches of Django and cachelib do with a value that the dict can't take as it is.
+
+Rules:
+
+1. If the dict is full or a value is too large, the write reports that with its result, and logs a warning. A value that
+   can't be encoded raises an error.
+2. Either way, the key doesn't keep its outdated value. Only during an outage can that not be removed.
+3. A session that has no other copy keeps its value, and the write always raises the error.
+4. A session may contain whatever its framework's other stores accept, such as enums. Only the parts that the dict can't
+   store are converted, so every release can read the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
+from typing import Any
+
+from replidict import EncodingError, ReplicatedDict, ReplidictError
+from replidict.api.for_adapters import can_encode
+from replidict.contrib.entries import TimedEntries, lacks_room, log_dropped
+
+
+def replace_entries(
+    entries: TimedEntries,
+    values: Mapping[str, Any],
+    prepare: Callable[[str, Any], Any],
+    ttl: float | None,
+    sessions: Container[str],
+) -> set[str]:
+    """Store what `prepare` returns for each key and value. Returns the keys for which there was no room."""
+    try:
+        failed = entries.store({key: prepare(key, value) for key, value in values.items()}, ttl)
+    except Exception as error:
+        if isinstance(error, EncodingError) or not isinstance(error, ReplidictError):  # pickle may raise anything
+            entries.delete_many(key for key in values if key not in sessions)
+        raise
+    if outdated := [key for key in failed if key not in sessions]:
+        entries.delete_many(outdated)
+    for key, refusal in failed.items():
+        drop_or_raise(refusal, key in sessions)
+    return set(failed)
+
+
+def drop_or_raise(error: ReplidictError, is_session: bool) -> None:
+    """Log that there is no room for an entry. Raise any other error, and also this one for a session."""
+    if is_session or not lacks_room(error):
+        raise error
+    log_dropped(error)
+
+
+def storable(d: ReplicatedDict[str, Any], value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a session, or a part of it, in types that the dict stores (rule 4). `convert` does what the framework's
+    serializer does to a value, or raises `TypeError`. Such a value is left as it is, and the dict's error names it."""
+    if can_encode(d, value):
+        return value
+    if isinstance(value, dict):
+        return {storable(d, key, convert): storable(d, item, convert) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        items = [storable(d, item, convert) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
+    with suppress(TypeError):
+        return convert(value)
+    return value
