@@ -273,6 +273,10 @@ class TooManyRequests(AccessDenied, metaclass=_Internal):
     """The token holds or awaits as many locks and jobs as it may."""
 
 
+class TooManyQueues(AccessDenied, metaclass=_Internal):
+    """The token has as many queues and streams as it may."""
+
+
 class TooLarge(EncodingError, metaclass=_Internal):
     """A key, a value or a transaction exceeds a limit in `Options`."""
 
@@ -316,6 +320,7 @@ _TOKEN = r"""the token (?:'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*")"""
 _RELEASED_TEXTS: dict[type[ReplidictError], str] = {
     MissingRight: f"{_TOKEN} may not ",
     TooManyRequests: f"{_TOKEN} holds or awaits ",
+    TooManyQueues: rf"{_TOKEN} has [\d,]+ queues and streams",
     ValueTooLarge: r"a value (?:has|of) [\d,]+ bytes",
     TooLarge: r"a key (?:has|of) [\d,]+ bytes|a prefix is longer than",
     QuotaFull: "the quota of the keys that begin with ",

@@ -40,7 +40,7 @@ from replidict.copy.leases import HeldLease, do_nothing, milliseconds
 from replidict.copy.locks import ASKED, HELD, REFUSED, WAITING
 from replidict.copy.proposals import Write
 from replidict.copy.waiting import Pending, Steps, Waiter, run
-from replidict.errors import LeaseLost, ReplidictError, TooManyRequests, raise_copy
+from replidict.errors import LeaseLost, ReplidictError, TooManyQueues, TooManyRequests, raise_copy
 from replidict.machine import commands as cmd
 from replidict.operations.job_errors import error_text
 from replidict.operations.queues import adopting
@@ -194,6 +194,8 @@ class Prefetcher:
         with self._lock:
             self._collect()
             if (error := self._copy.failure or self._error) is not None:
+                if isinstance(error, TooManyQueues):  # the caller may make room, and go on
+                    self._error = None
                 raise_copy(error)
             while self._ready and self._room(len(self._taken)) > 0:
                 request = self._ready.popleft()

@@ -20,6 +20,7 @@ from typing_extensions import override
 from replidict import DictFull, ReplidictError
 from replidict.api.for_adapters import BlindWrite, Lookup
 from replidict.contrib.celery.chords import Chord
+from replidict.contrib.celery.pieces import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.room import expected_quotas
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
@@ -34,6 +35,9 @@ CHORD_LIFETIME = 24 * 3600.0
 
 COMBINED_MAX = 64 * 1024
 """A part of a chord up to this size is written together with its task's result. Two large values exceed a command."""
+
+DETAILS = ("children", "args", "kwargs")
+"""What Celery records besides a task's result, and is left out if the state doesn't fit."""
 
 _unsized: dict[str, bool] = {}  # the chords whose headers this process is sending
 _read_ahead: ContextVar[dict[str, Any]] = ContextVar("replidict.celery.read_ahead")
@@ -119,13 +123,22 @@ class ReplidictBackend(KeyValueStoreBackend):
         """Store a state, and with it the `part` of a chord. If a final state doesn't fit, the task fails with that
         error, so that nobody waits for it."""
         try:
-            self._store(task_id, self._get_result_meta(result, state, traceback, request), part)
+            self._store_what_fits(task_id, self._get_result_meta(result, state, traceback, request), part)
         except (MessageTooLarge, DictFull) as error:
             if state not in states.EXCEPTION_STATES:
                 raise  # Celery stores this error
             meta = self._get_result_meta(self.prepare_exception(error), state, None, None)
             self._store(task_id, meta | {"children": []}, None)
         return result
+
+    def _store_what_fits(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
+        try:
+            self._store(task_id, meta, part)
+        except (MessageTooLarge, DictFull) as error:
+            if not (details := [name for name in DETAILS if meta.get(name)]):
+                raise
+            self._store(task_id, meta | {name: {} if name == "kwargs" else [] for name in details}, part)
+            logger.warning("the state of the task %s is stored without its %s: %s", task_id, ", ".join(details), error)
 
     def _store(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
         """Store a state unless the task has succeeded. The key is read only if somebody else has written it."""
@@ -286,7 +299,9 @@ class ReplidictBackend(KeyValueStoreBackend):
         try:
             if len(parts) < size:
                 raise ChordError(f"only {len(parts)} of {size} parts are left: the others have expired or were deleted")
-            callback.delay(self._results_of(parts, shape))
+            results = self._results_of(parts, shape)
+            with sending_callback():
+                callback.delay(results)
         except Exception as error:
             logger.exception("the chord %r has failed", request.group)
             self.chord_error_from_stack(

@@ -16,6 +16,7 @@ from fnmatch import fnmatchcase
 
 from replidict import DictFull, DiskFull, HistoryLost, Registration
 from replidict.api.for_adapters import NewValues, announce
+from replidict.contrib.celery.pieces import write_in_pieces
 from replidict.contrib.celery.site import Dict, Site, logger
 from replidict.errors import ValueTooLarge
 
@@ -116,16 +117,7 @@ def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
         announce(d, key, message, wait)
         return
     name = uuid.uuid4().hex
-    start = 0
-    size = len(message) // 2 + 1
-    while start < len(message):
-        try:
-            announce(d, key, [name, len(message), message[start : start + size]], wait)
-            start += size
-        except ValueTooLarge:
-            size //= 2
-            if not size:
-                raise
+    write_in_pieces(message, lambda _, piece: announce(d, key, [name, len(message), piece], wait))
 
 
 def is_pattern(routing_key: str) -> bool:

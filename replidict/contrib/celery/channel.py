@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from json import JSONDecoder
 from queue import Empty
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any, TypeVar
 
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
@@ -21,11 +21,18 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 from typing_extensions import override
 
-from replidict import DictFull, DiskFull, JobCounts
+from replidict import DictFull, DiskFull, JobCounts, ReplidictError
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
 from replidict.contrib.celery.etas import EtaLimit, seconds_until_eta
-from replidict.contrib.celery.reply_queues import forget_reply_queue, is_reply_queue, renew_reply_queue
+from replidict.contrib.celery.pieces import Payload, QueuePieces, may_be_split, pieces_of
+from replidict.contrib.celery.reply_queues import (
+    evict_reply_queues,
+    forget_reply_queue,
+    is_reply_queue,
+    making_room,
+    renew_reply_queue,
+)
 from replidict.contrib.celery.room import RoomCheck
 from replidict.contrib.celery.site import (
     PAGE,
@@ -37,11 +44,11 @@ from replidict.contrib.celery.site import (
     logger,
 )
 from replidict.contrib.celery.unused_settings import warn_of_unused
-from replidict.contrib.celery.worker import note_refused_retry
+from replidict.contrib.celery.worker import is_in_consumer, note_refused_retry
 from replidict.contrib.opened import in_use
+from replidict.errors import TooManyQueues, ValueTooLarge
 
-Payload: TypeAlias = dict[str, Any]
-"""A message as kombu's virtual transports represent it."""
+T = TypeVar("T")
 
 TRANSIENT = 1
 """The delivery mode of events."""
@@ -70,6 +77,7 @@ class ReplidictChannel(virtual.Channel):
         """The prefixes of the consumed queues of `rpc://`."""
         self._consumed: dict[str, tuple[str, bool]] = {}  # the name and `no_ack` of each queue, by prefix
         self._jobs: dict[str, Prefetched] = {}  # the unacknowledged messages, by delivery tag
+        self._pieces: dict[str, tuple[str, str]] = {}  # the queue and the id, for those that have pieces
         self._listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = connection.listeners
 
     @property
@@ -104,8 +112,8 @@ class ReplidictChannel(virtual.Channel):
         self._declared_for_replies = queue
         try:
             self._site.check_available()
-            if expires_ms := arguments.get("x-expires"):
-                self._site.call(partial(renew_reply_queue, self._site, queue, expires_ms / 1000))
+            expires = (arguments.get("x-expires") or 0) / 1000
+            self._site.call(partial(renew_reply_queue, self._site, queue, expires))
             return super().queue_declare(queue, passive, **kwargs)
         except ClusterUnavailable as error:
             raise OperationalError(str(error)) from error  # `delay()` would retry a connection error for ever
@@ -136,6 +144,7 @@ class ReplidictChannel(virtual.Channel):
                 while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
                     unwanted = [job for job in jobs if state == "waiting" or not _is_scheduled(job.value)]
                     removed += d.delete_many(f"{prefix}{job.number:016}" for job in unwanted)
+                    QueuePieces(self._site, d, queue).remove(filter(None, (_pieces_in(job.value) for job in unwanted)))
                     if len(jobs) < PAGE:
                         break
                     after = jobs[-1].number
@@ -146,7 +155,7 @@ class ReplidictChannel(virtual.Channel):
     @override
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         def delete(d: Dict) -> None:
-            d.queue(self._prefix(queue)).destroy()
+            QueuePieces(self._site, d, queue).destroy_queue()
             d.delete_many(key for key, row in d.scan(self._site.folder("routes", "bindings")) if row[2] == queue)
 
         if if_empty:
@@ -263,10 +272,16 @@ class ReplidictChannel(virtual.Channel):
         def send(d: Dict) -> None:
             broadcast(self._site, d, exchange, routing_key, json.dumps(message), wait)
 
-        if is_control:  # a worker that greets the others survives only connection errors
-            self._site.call(send)
-        else:
+        if not is_control:
             self._site.send_once(send, message["headers"].get("id"))
+            return
+        try:
+            self._site.call(send)
+        except ClusterUnavailable as error:
+            if exchange.startswith("reply.") or is_in_consumer.get():
+                raise
+            # kombu would retry a connection error for ever.
+            raise OperationalError(f"the control command may not have reached the workers: {error}") from error
 
     def _route(self, message: Payload, exchange: str, routing_key: str) -> None:
         """Put a message into each queue that is bound to its key. Once one has it, kombu must not start again."""
@@ -299,11 +314,17 @@ class ReplidictChannel(virtual.Channel):
         def put(d: Dict) -> None:
             if not message["headers"].get("retries"):
                 self._room_check.before_put(d, queue, len(text))
-            d.queue(self._prefix(queue)).put(text, priority=priority)
+            put_job = partial(d.queue(self._prefix(queue)).put, priority=priority)
+            try:
+                put_job(text)
+            except ValueTooLarge:
+                if not may_be_split(message):
+                    raise
+                QueuePieces(self._site, d, queue).put(message, put_job)
 
         try:
-            self._site.send_once(put, message["headers"].get("id"))
-        except (MessageTooLarge, MaybeSent, DictFull, DiskFull) as error:
+            self._site.send_once(partial(making_room, self._site, put), message["headers"].get("id"))
+        except (MessageTooLarge, MaybeSent, DictFull, DiskFull, TooManyQueues) as error:
             note_refused_retry(message["headers"], error)
             raise
 
@@ -341,7 +362,11 @@ class ReplidictChannel(virtual.Channel):
         self._wake()
 
     def _subscribe(self, prefix: str) -> None:
-        self._site.call(lambda _: self._started().subscribe(prefix), patient=False)
+        self._call_for_jobs(lambda _: self._started().subscribe(prefix))
+
+    def _call_for_jobs(self, function: Callable[[Dict], T]) -> T:
+        """Call a function that asks for jobs, which creates their queue."""
+        return self._site.call(partial(making_room, self._site, function), patient=False)
 
     def _order_queues(self) -> None:
         if self._prefetcher is not None and self._order in ("priority", "sorted"):
@@ -395,31 +420,60 @@ class ReplidictChannel(virtual.Channel):
 
     def next_job(self) -> tuple[Payload, str] | None:
         """Return a queued message that has arrived for a consumer, and its queue."""
-        while self._prefetcher is not None and (job := self._prefetcher.take()) is not None:
+        while (job := self._take()) is not None:
             queue, no_ack = self._consumed[job.prefix]
-            if (payload := self._accept(job, no_ack)) is not None:
+            if (payload := self._accept(job, queue, no_ack)) is not None:
                 return payload, queue
         return None
 
-    def _accept(self, job: Prefetched, no_ack: bool) -> Payload | None:
+    def _take(self) -> Prefetched | None:
+        try:
+            return None if self._prefetcher is None else self._prefetcher.take()
+        except TooManyQueues:  # a request was to create its queue again
+            if not self._site.call(partial(evict_reply_queues, self._site), patient=False):
+                raise
+            return None
+
+    def _accept(self, job: Prefetched, queue: str, no_ack: bool) -> Payload | None:
         """Return a job's message, or None if the job was set aside."""
         prefetcher = self._started()
         try:
             payload = _parse(job.value())
+            if self._eta_limit is not None and (delay := self._eta_limit.delay_of(payload, len(self._jobs))):
+                prefetcher.give_back(job, delay, count=False)
+                return None
+            if (pieces := pieces_of(payload)) is not None:
+                payload = self._joined(job, queue, payload)
         except (ValueError, TypeError, LookupError) as error:
             logger.error("a job of %r is not a message of Celery, and is marked as failed: %r", job.prefix, error)
             prefetcher.fail(job, f"not a message of Celery: {error!r}")
             return None
-        if self._eta_limit is not None and (delay := self._eta_limit.delay_of(payload, len(self._jobs))):
-            prefetcher.give_back(job, delay, count=False)
-            return None
         if job.attempts > 1:
             payload["properties"]["delivery_info"]["redelivered"] = True
+        tag = payload["properties"]["delivery_tag"]
+        if pieces is not None:
+            self._pieces[tag] = queue, pieces
         if no_ack:
             prefetcher.finish(job)
+            self._remove_pieces(tag)
         else:
-            self._jobs[payload["properties"]["delivery_tag"]] = job
+            self._jobs[tag] = job
         return payload
+
+    def _joined(self, job: Prefetched, queue: str, stub: Payload) -> Payload:
+        """Return the message that a stub stands for, or the stub if a piece is missing."""
+        try:
+            text = QueuePieces(self._site, self._lasting_dict(), queue).read(stub)
+        except ReplidictError:
+            self._started().give_back(job, count=False)
+            raise
+        return stub if text is None else _parse(text)
+
+    def _remove_pieces(self, tag: str) -> None:
+        if tag in self._pieces:
+            queue, pieces = self._pieces.pop(tag)
+            with suppress(ReplidictError):  # they expire
+                QueuePieces(self._site, self._site.open(), queue).remove([pieces])
 
     @override
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
@@ -427,11 +481,11 @@ class ReplidictChannel(virtual.Channel):
             if (payload := self._broadcast_for(queue)) is not None:
                 return payload
             while self._has_jobs(queue) and (job := self._started().take_now(self._prefix(queue))) is not None:
-                if (payload := self._accept(job, no_ack=False)) is not None:
+                if (payload := self._accept(job, queue, no_ack=False)) is not None:
                     return payload
             raise Empty
 
-        return self._site.call(take, patient=False)
+        return self._call_for_jobs(take)
 
     @override
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
@@ -463,7 +517,11 @@ class ReplidictChannel(virtual.Channel):
     def _settle(self, tag: str, end: Callable[[Prefetcher, Prefetched], None]) -> None:
         self.qos.ack(tag)
         if (job := self._jobs.pop(tag, None)) is not None:
+            is_over = end is Prefetcher.finish and tag in self._pieces and not self._started().has_lost(job)
             end(self._started(), job)
+            if is_over:
+                self._remove_pieces(tag)
+            self._pieces.pop(tag, None)
             if self.step():
                 self._wake()
 
@@ -486,6 +544,14 @@ def _is_scheduled(text: str) -> bool:
         return seconds_until_eta(_decode(text)) > 0
     except (ValueError, TypeError):
         return False
+
+
+def _pieces_in(text: str) -> str | None:
+    """Return the id of a job's pieces, if it has any. The job need not be a message."""
+    try:
+        return pieces_of(_decode(text))
+    except (ValueError, TypeError):
+        return None
 
 
 def _parse(text: str) -> Payload:

@@ -1,16 +1,32 @@
-"""The queues of the result backend `rpc://`. Each thread that sends tasks has one, and Celery never deletes it."""
+"""The queues of the result backend `rpc://`. Each thread that sends tasks has one, and Celery never deletes it.
+
+Such a queue is removed when it has expired, or earlier if a token has no room for another queue.
+"""
 
 from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from replidict import DictFull, DiskFull
-from replidict.contrib.celery.site import Dict, Site
+from replidict.contrib.celery.pieces import QueuePieces
+from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.contrib.entries import LONGEST
+from replidict.errors import TooManyQueues
+
+T = TypeVar("T")
 
 LIFETIME_MIN = 3600.0
 """An unused reply queue stays at least this many seconds, because its task may still be running."""
+
+RENEW_EVERY = 60.0
+"""How often a sender renews its queue, in seconds. So the deadlines also show which queues were used last."""
+
+EVICTED_MAX = 50
+"""How many queues are evicted at once. It is never more than a tenth of them."""
 
 CHECKED_MAX = 100
 """How many queues one call checks, so that no sender is held up."""
@@ -28,18 +44,18 @@ def is_reply_queue(name: str, auto_delete: bool) -> bool:
 
 
 def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
-    """Keep a queue for at least `expires` seconds. If that takes a write, also remove queues that have expired."""
+    """Keep a queue for `expires` seconds, or for ever if that is 0. A renewal also removes queues that have expired."""
     deadlines = d.sub(site.folder("reply-queues"))
-    lifetime = max(expires, LIFETIME_MIN)
+    lifetime = max(expires or LONGEST, LIFETIME_MIN)
     now = time.time()
-    if deadlines.get(name, 0) >= now + lifetime:
+    if deadlines.get(name, 0) >= now + 2 * lifetime - RENEW_EVERY:
         return
     sample = deadlines.scan(after=name, limit=CHECKED_MAX)  # names are hashes, so each caller starts elsewhere
     if len(sample) < CHECKED_MAX:
         sample += deadlines.scan(limit=CHECKED_MAX - len(sample))
     expired = [other for other, deadline in dict(sample).items() if deadline < now and other != name]
     for other in expired[:REMOVED_MAX]:
-        d.queue(site.folder("queues", other)).destroy()
+        QueuePieces(site, d, other).destroy_queue()
         deadlines.delete(other)
     with suppress(DictFull, DiskFull):  # results must stay readable
         deadlines[name] = now + 2 * lifetime
@@ -48,3 +64,35 @@ def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
 def forget_reply_queue(site: Site, name: str, d: Dict) -> None:
     """Cancel the expiry of a queue that has turned out to be the program's own."""
     d.delete(site.folder("reply-queues") + name)
+
+
+def making_room(site: Site, function: Callable[[Dict], T], d: Dict) -> T:
+    """Call a function that may create a queue. While the token has too many, evict reply queues and call it again."""
+    while True:
+        try:
+            return function(d)
+        except TooManyQueues:
+            if not evict_reply_queues(site, d):
+                raise
+
+
+def evict_reply_queues(site: Site, d: Dict) -> bool:
+    """Remove some of the reply queues that were used longest ago, and return whether there were any. Empty ones go
+    first, because a later result creates its queue again."""
+    d.barrier()
+    queues = d.sub(site.folder("queues"))
+    unread = {prefix.removesuffix("/"): sum(counts) for prefix, counts in queues.queues().items()}
+    deadlines = d.sub(site.folder("reply-queues")).get_many(unread)
+    older_half = sorted(deadlines, key=deadlines.__getitem__)[: (len(deadlines) + 1) // 2]
+    victims = [name for name in older_half if not unread[name]] or older_half
+    del victims[min(len(deadlines) // 10 + 1, EVICTED_MAX) :]
+    for name in victims:
+        if unread[name] or not any(queues.queue(f"{name}/").counts()):  # a result may just have arrived
+            QueuePieces(site, d, name).destroy_queue()
+    if dropped := sum(unread[name] for name in victims):
+        logger.warning(
+            "%d unread results of rpc:// were dropped, because the token has too many queues. Use ignore_result=True "
+            "for results that nobody reads, or replidict as the result backend",
+            dropped,
+        )
+    return bool(victims)

@@ -1,10 +1,16 @@
-"""`RoomCheck`: refuses a message while there is still room to finish the tasks that were accepted."""
+"""`RoomCheck`: refuses a message while there is still room to finish the tasks that were accepted.
+
+That room depends on the backlog. A long one needs a fixed share of the dict, and all that the results may still take. A
+short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from celery import current_task
 
-from replidict import DictFull
+from replidict import DictFull, Quota
 from replidict.contrib.celery.result_quota import SHARE
 from replidict.contrib.celery.site import Dict, Site, is_in_task
 
@@ -19,6 +25,12 @@ NEXT_STEP_SHARE = 0.97
 """How much may be in use for a task's first message, such as the next step of its chain. That message only takes the
 place of the task's own, so it need not leave room for results."""
 
+IDLE_EXTRA = 0.04
+"""How much more than `SENDER_SHARE` or `TASK_SHARE` may be in use while the queues are empty."""
+
+WRITES_PER_TASK = 2
+"""A queued task needs room for this many values: its result, and the next step of its chain."""
+
 CHECKS_PER_LIMIT = 10_000
 """How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
 
@@ -31,6 +43,7 @@ class RoomCheck:
 
     def __init__(self, site: Site) -> None:
         self._results = site.folder("results")
+        self._queues = site.folder("queues")
         self._bytes_until_check = 0
 
     def before_put(self, d: Dict, queue: str, size: int) -> None:
@@ -41,9 +54,9 @@ class RoomCheck:
         status = d.status()
         limit = status.max_dict_bytes or 0
         if limit and status.dict_bytes > SENDER_SHARE * limit - limit // SHARE:
-            allowed = self._allowed(d, limit)
             d.barrier()  # the size may be out of date
-            if (used := d.status().dict_bytes) > allowed:
+            used = d.status().dict_bytes
+            if not self._has_room(d, used, limit, size):
                 raise DictFull(
                     f"the message for the queue {queue!r} was not sent: the dict has {used:,} of at most {limit:,} "
                     "bytes, and the rest is kept for the queued tasks and their results. Let the workers catch up, "
@@ -51,16 +64,27 @@ class RoomCheck:
                 )
         self._bytes_until_check = limit // CHECKS_PER_LIMIT
 
-    def _allowed(self, d: Dict, limit: int) -> float:
-        """Return the size of the dict up to which the caller may send."""
+    def _has_room(self, d: Dict, used: int, limit: int, size: int) -> bool:
+        """Whether the caller may send a message of this size."""
         if is_in_task() and not current_task.request.children:
-            return NEXT_STEP_SHARE * limit
-        return (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - self._reserved(d, limit // SHARE)
+            return used <= NEXT_STEP_SHARE * limit
+        free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
+        quotas = d.quotas()
+        if self._growth_of_results(quotas, limit // SHARE) <= free:
+            return True
+        return self._need_of_backlog(d, quotas, size) <= free + IDLE_EXTRA * limit
 
-    def _reserved(self, d: Dict, most: int) -> int:
+    def _need_of_backlog(self, d: Dict, quotas: Iterable[Quota], size: int) -> float:
+        """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
+        tasks = sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
+        stored = sum(each.used_bytes for each in quotas if each.prefix == self._results)
+        result_size = stored / max(len(d.sub(self._results)), 1)
+        return tasks * WRITES_PER_TASK * max(size, result_size)
+
+    def _growth_of_results(self, quotas: Iterable[Quota], most: int) -> int:
         """Return by how many bytes the results can still grow before they reach their quota, or `most`."""
         growth = {prefix: max_bytes or most for prefix, max_bytes in expected_quotas.copy().items()}
-        for quota in d.quotas():
+        for quota in quotas:
             if quota.prefix in growth or quota.prefix == self._results:
                 growth[quota.prefix] = max(min(quota.max_bytes, most) - quota.used_bytes, 0)
         return min(sum(growth.values()), most)

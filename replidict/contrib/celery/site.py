@@ -3,6 +3,7 @@
 The keys under the prefix:
 
     queues/QUEUE/                       an ordinary queue for each of Celery's
+    pieces/QUEUE/ID/...                 the text of a message that is too large for one job
     routes/bindings/EXCHANGE/...        which queues an exchange routes to
     routes/listeners/EXCHANGE/...       who listens to broadcasts; each key has its listener's lease
     broadcasts/EXCHANGE/...             only ever seen by watches
@@ -44,7 +45,7 @@ from replidict import (
 from replidict.api.for_adapters import max_bytes_of, prefixes_to_copy, with_timeout
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import CHOICES, is_url, settings_of
-from replidict.errors import MissingRight, ValueTooLarge
+from replidict.errors import MissingRight, TooManyQueues, ValueTooLarge
 
 logger = logging.getLogger("replidict.contrib.celery")
 
@@ -202,7 +203,8 @@ class Site:
             return MessageTooLarge(f"{error}. To raise the limit, set max_value_bytes on all nodes and in both URLs")
         if isinstance(error, MissingRight):
             return MissingRight(f"{error}: Celery needs write access to {self.prefix}")
-        return error if isinstance(error, EncodingError | DictFull | DiskFull) else ClusterUnavailable(str(error))
+        is_refusal = isinstance(error, EncodingError | DictFull | DiskFull | TooManyQueues)
+        return error if is_refusal else ClusterUnavailable(str(error))
 
 
 _site = lru_cache(maxsize=64)(Site)

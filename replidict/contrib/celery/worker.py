@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial, update_wrapper
 from typing import Any
 
@@ -12,6 +13,9 @@ from typing_extensions import override
 
 from replidict.contrib.celery.site import is_in_task, masked
 from replidict.contrib.settings import is_url
+
+is_in_consumer = ContextVar("replidict.celery.is_in_consumer", default=False)
+"""Whether the caller is a worker's own loop. That connects again after a connection error, and dies of any other."""
 
 
 def adapt_worker(sender: Any, **_: Any) -> None:
@@ -39,6 +43,7 @@ class ConsumerStep(bootsteps.StartStopStep):
             return promise
 
         consumer.call_soon = call_and_wake
+        consumer.start = partial(_as_consumer, consumer.start)
         for name in ("apply_eta_task", "_limit_post_eta"):
             setattr(consumer, name, update_wrapper(partial(_unless_lost, run := getattr(consumer, name)), run))
 
@@ -55,6 +60,14 @@ class ConsumerStep(bootsteps.StartStopStep):
             return {}
         broker = {name: value for name, value in consumer.connection.info().items() if name != "password"}
         return {"broker": broker | {"hostname": masked(broker["hostname"]), "alternates": []}}
+
+
+def _as_consumer(start: Callable[[], object]) -> None:
+    token = is_in_consumer.set(True)
+    try:
+        start()
+    finally:
+        is_in_consumer.reset(token)
 
 
 def _unless_lost(run: Callable[..., object], task: Any, *args: Any) -> None:

@@ -206,6 +206,61 @@ def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
         total.delay(1)
 
 
+@pytest.mark.parametrize("node", [2**20], indirect=True)
+@pytest.mark.parametrize("share", [0.67, 0.91])
+def test_a_short_backlog_needs_little_room(node, app, share):
+    """A dict that is mostly full of other data takes tasks, until they would not fit with their results."""
+    node["other"] = bytes(int(share * 2**20))
+    with pytest.raises(DictFull):
+        for _ in range(500):
+            app.send_task("total", ["x" * 2000])
+    sent = len(node.sub("celery/queues/"))
+    for number in range(sent):
+        app.backend.mark_as_done(f"task-{number}", "x" * 2000)
+    assert sent > 2
+
+
+def test_details_that_do_not_fit_are_left_out(url, caplog):
+    """Celery lists each task that a task has sent, and with `result_extended` its arguments."""
+    app = app_for(f"{url}&max_value_bytes=4KiB", result_extended=True)
+    request = Context(args=["x" * 5000])
+    request.children.extend(app.AsyncResult(f"mail-{number}") for number in range(500))
+    app.backend.mark_as_done("newsletter", 500, request)
+    assert app.AsyncResult("newsletter").get(TIMEOUT) == 500
+    assert "stored without its children, args" in caplog.text
+
+
+def test_the_results_of_a_chord_may_exceed_a_value(node, token_url):
+    """So may the callback's retry. The pieces stay until their message is acknowledged or purged."""
+    app = app_for(f"{token_url}&max_value_bytes=4KiB")
+    results = [letter * 3000 for letter in "abcd"]
+    app.backend.set_chord_size("chord", 4)
+    for index, result in enumerate(results):
+        finish_part(app, index, result)
+    with app.connection() as connection:
+        own = connection.default_channel
+        own.basic_get("celery").requeue()
+        message = own.basic_get("celery")
+        assert message.payload[0] == [results]
+        retry = Context(message.headers).as_execution_options() | {"retries": 1}
+        app.send_task("total", [results], **retry)
+        message.ack()
+        assert own.queue_purge("celery") == 1
+    assert not node.scan("celery/pieces/")
+
+
+def test_a_message_without_its_pieces_fails_its_task(node, url):
+    """Celery fails a task whose name it doesn't know. Earlier releases get the same message."""
+    app = app_for(f"{url}&max_value_bytes=4KiB")
+    with running(app.tasks["total"]):
+        app.send_task("total", ["x" * 5000], task_id="large")
+    node.sub("celery/pieces/").popitem()
+    with app.connection() as connection:
+        headers = connection.default_channel.basic_get("celery", no_ack=True).headers
+    assert headers["id"] == "large" and "stored in pieces" in headers["task"]
+    assert not node.scan("celery/pieces/")
+
+
 def test_a_slow_chord_keeps_its_first_parts(node, app):
     """A new part renews keys that are about to expire."""
     app.backend.set_chord_size("chord", 3)

@@ -7,7 +7,9 @@ import pytest
 from celery.app.task import Context
 from kombu import Exchange, Queue
 
-from replidict.contrib.celery import reply_queues
+from replidict import AccessDenied
+from replidict.contrib.celery import pieces, reply_queues
+from replidict.machine.access import guard
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 
@@ -67,3 +69,48 @@ def test_a_new_caller_checks_only_some_of_the_others(node, app, monkeypatch):
     node.update({f"celery/reply-queues/{reply_name()}": 0 for _ in range(5)})
     app.send_task("total")
     assert [deadline for _, deadline in node.scan("celery/reply-queues/")].count(0) == 3
+
+
+@pytest.mark.parametrize("expires", [86_400, None])
+def test_old_reply_queues_make_room_for_new_ones(node, token_url, monkeypatch, caplog, expires):
+    """Empty queues go first. The first sender still gets a result after its queue has been evicted."""
+    monkeypatch.setattr(guard, "SERIES_MAX", 4)
+    apps = [app_for(token_url, result_backend="rpc://", result_expires=expires) for _ in range(6)]
+    unread = finished(apps[0], "late")
+    for app in apps[1:]:
+        assert finished(app, 1).get(TIMEOUT) == 1
+    assert unread.get(TIMEOUT) == "late" and "were dropped" not in caplog.text
+    assert f"celery/queues/{apps[1].thread_oid}/" not in node.queues()
+    waiting = apps[1].send_task("total")
+    request = Context(reply_to=apps[1].thread_oid)
+
+    def finish_once_it_waits():
+        if f"celery/queues/{apps[1].thread_oid}/" in node.queues():
+            apps[1].backend.store_result(waiting.id, 2, "SUCCESS", request=request)
+
+    assert waiting.get(TIMEOUT, interval=0.01, on_interval=finish_once_it_waits) == 2
+
+
+def test_unread_results_make_room_too(token_url, monkeypatch, caplog):
+    """Many senders never read theirs."""
+    monkeypatch.setattr(guard, "SERIES_MAX", 3)
+    results = [finished(app_for(token_url, result_backend="rpc://"), number) for number in range(3)]
+    assert [each.get(TIMEOUT) for each in results[1:]] == [1, 2]
+    assert "1 unread results of rpc:// were dropped" in caplog.text
+
+
+def test_too_many_queues_are_no_outage(token_url, monkeypatch):
+    """If there is no reply queue to evict, even a patient call raises the refusal."""
+    monkeypatch.setattr(guard, "SERIES_MAX", 0)
+    monkeypatch.setattr("replidict.contrib.celery.site.is_in_task", lambda: True)
+    monkeypatch.setattr("replidict.contrib.celery.site.OUTAGE_MAX", 5)
+    with pytest.raises(AccessDenied, match="queues and streams"):
+        app_for(token_url).send_task("total")
+
+
+def test_a_reply_may_exceed_a_value(node, token_url, monkeypatch):
+    """It lists all the tasks that its task has sent."""
+    monkeypatch.setattr(pieces, "is_in_task", lambda: True)
+    app = app_for(f"{token_url}&max_value_bytes=4KiB", result_backend="rpc://")
+    assert finished(app, "x" * 10_000).get(TIMEOUT) == "x" * 10_000
+    assert not node.scan("celery/pieces/")

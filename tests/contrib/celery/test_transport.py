@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from math import inf
 from unittest.mock import Mock, patch
 
@@ -374,6 +375,35 @@ def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, conne
     with pytest.raises(OperationalError, match=r"queued in \['a'\], but not in \['b'\]"):
         send(connection, "new", 1, exchange="orders", declare=queues, retry=True, retry_policy={"max_retries": 1})
     assert counts(node, "a").waiting == 1
+
+
+@pytest.mark.parametrize("command", ["revoke", "ping", "purge"])
+def test_control_calls_end_in_an_outage(url, monkeypatch, command):
+    """They take two timeouts at most, although kombu would retry them for ever. The waits are simulated."""
+    control = app_for(url).control
+    call = partial(control.revoke, "task") if command == "revoke" else getattr(control, command)
+    waits = []
+    control.revoke("task")
+
+    def time_out(self, *_, **__):
+        waits.append(self._core.timeout)
+        assert sum(waits) <= 2 * 60
+        raise NotCommitted("no majority")
+
+    monkeypatch.setattr(site, "time", Mock(monotonic=lambda: sum(waits)))
+    monkeypatch.setattr(ReplicatedDict, "barrier", time_out)
+    with pytest.raises((OperationalError, ConnectionError), match="no majority"):
+        call()
+
+
+def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypatch):
+    """It would die of any other error."""
+    consumer = Mock(start=partial(send, connection, "", "hello", exchange="celery.pidbox"))
+    ConsumerStep(consumer)
+    connection.connect()
+    monkeypatch.setattr(ReplicatedDict, "barrier", Mock(side_effect=NotCommitted("no majority")))
+    with pytest.raises(connection.connection_errors):
+        consumer.start()
 
 
 @pytest.mark.parametrize("backend", [None, "rpc://"])

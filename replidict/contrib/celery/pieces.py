@@ -1,0 +1,134 @@
+"""Messages of a worker that exceed `max_value_bytes`, such as a chord's callback with the results of all its parts.
+
+Rules:
+
+1. A program's message is refused if it is too large, and so is a retry that has outgrown the limit. But a worker's
+   other messages have no caller who could send less, so their text is stored in pieces.
+2. The job is then a *stub*, which names the pieces. They are removed when the job is, or else when they expire.
+3. A consumer that can't read the pieces, such as release 0.7.0, gets the stub. As a task it has an unknown name, and as
+   a result of `rpc://` it is a failure. Either way, nobody waits for ever.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, TypeAlias
+
+from kombu.utils import json
+
+from replidict import NotCommitted, ReplidictError
+from replidict.contrib.celery.etas import seconds_until_eta
+from replidict.contrib.celery.site import Dict, Site, is_in_task
+from replidict.errors import ValueTooLarge
+
+Payload: TypeAlias = dict[str, Any]
+"""A message as kombu's virtual transports represent it."""
+
+HEADER = "replidict_pieces"
+"""The header with the id of a message's pieces. Celery copies it to the task's retries."""
+
+LIFETIME = 7 * 86_400.0
+"""For how many seconds after its ETA a message's pieces are kept."""
+
+UNREADABLE = "this message was stored in pieces, which have expired or need replidict 0.8.0 or later"
+
+_is_callback = ContextVar("replidict.celery.is_callback", default=False)
+
+
+@contextmanager
+def sending_callback() -> Iterator[None]:
+    """Let the messages of this block have any size, even outside of a task."""
+    token = _is_callback.set(True)
+    try:
+        yield
+    finally:
+        _is_callback.reset(token)
+
+
+def may_be_split(message: Payload) -> bool:
+    """Whether a message may exceed `max_value_bytes` (rule 1)."""
+    headers = message["headers"]
+    return HEADER in headers if headers.get("retries") else _is_callback.get() or is_in_task()
+
+
+def write_in_pieces(text: str, write: Callable[[int, str], object]) -> None:
+    """Call `write` with the offset and the text of each piece. Pieces get smaller while it raises `ValueTooLarge`."""
+    start = 0
+    size = len(text) // 2 + 1
+    while start < len(text):
+        try:
+            write(start, text[start : start + size])
+            start += size
+        except ValueTooLarge:
+            size //= 2
+            if not size:
+                raise
+
+
+def pieces_of(payload: Payload) -> str | None:
+    """Return the id of a stub's pieces, or None for any other message."""
+    return str(payload["pieces"]) if "pieces" in payload else None
+
+
+class QueuePieces:
+    """The pieces of the messages in one queue."""
+
+    def __init__(self, site: Site, d: Dict, queue: str) -> None:
+        self._site = site
+        self._d = d
+        self._queue = queue
+
+    def _folder(self, *name: str) -> Dict:
+        return self._d.sub(self._site.folder("pieces", self._queue, *name))
+
+    def put(self, message: Payload, put_job: Callable[[str], object]) -> None:
+        """Store the pieces of a message, and call `put_job` with its stub."""
+        name = uuid.uuid4().hex
+        folder = self._folder(name)
+        text = json.dumps(message | {"headers": message["headers"] | {HEADER: name}})
+        ttl = LIFETIME + min(max(seconds_until_eta(message), 0), 1000 * LIFETIME)
+        try:
+            write_in_pieces(text, lambda start, piece: folder.set(str(start), piece, ttl=ttl))
+            put_job(json.dumps(_stub_of(message) | {"pieces": name, "length": len(text)}))
+        except (NotCommitted, ValueTooLarge):
+            with suppress(ReplidictError):  # they expire
+                folder.clear()
+            raise
+
+    def read(self, stub: Payload) -> str | None:
+        """Return the text of a stub's message, or None if a piece is missing."""
+        folder = self._folder(str(stub["pieces"]))
+        text = ""
+        while len(text) < stub["length"]:
+            if not (piece := folder.get(str(len(text)), linearizable=True)):
+                return None
+            text += piece
+        return text
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Remove the pieces with these ids."""
+        for name in names:
+            self._folder(name).clear()
+
+    def destroy_queue(self) -> None:
+        """Remove the queue with its jobs and all their pieces."""
+        self._d.queue(self._site.folder("queues", self._queue)).destroy()
+        if self._folder():
+            self._folder().clear()
+
+
+def _stub_of(message: Payload) -> Payload:
+    """Return a small message with the same id and properties, which fails its task (rule 3)."""
+    task_id = message["headers"].get("id") or message["properties"].get("correlation_id")
+    error = {"exc_module": "kombu.exceptions", "exc_type": "DecodeError", "exc_message": [UNREADABLE]}
+    failure: Payload = {"task_id": task_id, "status": "FAILURE", "result": error, "traceback": None, "children": []}
+    return {
+        "body": json.dumps(failure),
+        "content-type": "application/json",
+        "content-encoding": "utf-8",
+        "headers": {"id": task_id, "task": UNREADABLE, "eta": message["headers"].get("eta")},
+        "properties": message["properties"] | {"body_encoding": None},
+    }
