@@ -428,8 +428,8 @@ class Shrinker:
         seconds, share = IDLE if idle else under_load
         self._deleting = bool(store.table.leftover)
         if self._deleting:
-            room = store.file.space.room
-            seconds, share = LEFTOVER if room is None or room > 0 else LEFTOVER_WHEN_FULL
+            is_full = store.file.space.room is not None and store.file.space.room <= 0
+            seconds, share = LEFTOVER_WHEN_FULL if is_full else LEFTOVER
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:
             self._surplus -= store.file.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
