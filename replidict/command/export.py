@@ -6,9 +6,13 @@ import json
 import os
 import select
 import shutil
+import sqlite3
 import stat
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
@@ -16,9 +20,11 @@ import click
 
 from replidict.client import Client
 from replidict.command.formats.exports import BEGIN, END, line_of
+from replidict.command.formats.sqlite_tables import write_table
 from replidict.command.literals import hint_at_prefix, utf8
-from replidict.command.options import asking
-from replidict.command.output import is_terminal, progress
+from replidict.command.options import PATH, asking
+from replidict.command.output import Failure, is_terminal, progress
+from replidict.errors import counted, printable
 from replidict.protocol import client_messages as msg
 from replidict.runtime.threads import clock
 
@@ -66,22 +72,54 @@ class Output:
 
 @click.command("export")
 @click.argument("prefix", type=utf8, default="")
+@click.option("--sqlite", "database", type=PATH, metavar="FILE", help="Write a new SQLite database instead.")
 @asking
-def export(client: Client, prefix: str) -> None:
+def export(client: Client, prefix: str, database: Path | None) -> None:
     """Export all keys, or those that begin with PREFIX.
 
     Prints a consistent snapshot as JSON Lines, in insertion order, for `replidict import`. It includes each
-    value's type and remaining time to live, and the state of each job.
+    value's type and remaining `ttl`, and each job's state. An adapter's
+    entry also has `expires_at_ms`, the Unix time at which it ends whatever its ttl.
+
+    With --sqlite, each line becomes a row of the table `entries`. A key that is not a string is written as JSON,
+    and has `key_is_json` set.
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
+    with progress("Export", hidden=database is None and is_terminal(sys.stdout)) as show:
+        parts = _parts(client, prefix, show)
+        if database is None:
+            _print_lines(parts)
+            return
+        count = _write_database(database, parts)
+    click.echo(f"{printable(str(database), 4096)}: {counted(count, 'key')}")
+
+
+def _parts(client: Client, prefix: str, show: Callable[[float], None]) -> Iterator[list[msg.EncodedEntry]]:
+    for part in client.stream(msg.ExportRequest, prefix):
+        yield part.entries
+        show(part.done)
+    show(1)
+
+
+def _print_lines(parts: Iterator[list[msg.EncodedEntry]]) -> None:
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.
     out = Output()
     begin = json.dumps(BEGIN) + "\n"
-    with progress("Export", hidden=is_terminal(sys.stdout)) as show:
-        for part in client.stream(msg.ExportRequest, prefix):
-            out.write((begin + "".join(map(line_of, part.entries))).encode())
-            begin = ""
-            show(part.done)
-        show(1)
+    for entries in parts:
+        out.write((begin + "".join(map(line_of, entries))).encode())
+        begin = ""
     out.write((begin + json.dumps(END) + "\n").encode())
     out.finish()
+
+
+def _write_database(path: Path, parts: Iterator[list[msg.EncodedEntry]]) -> int:
+    if str(path) == "-":
+        raise click.UsageError("--sqlite can't write to standard output: give the name of a new file")
+    try:
+        return write_table(path, chain.from_iterable(parts))
+    except FileExistsError as error:
+        raise Failure(f"{path} exists, and an export never replaces a file: give another name, or remove it") from error
+    except OSError as error:
+        raise Failure(f"{path}: can't be written: {error.strerror}") from error
+    except sqlite3.Error as error:
+        raise Failure(f"{path}: can't be written: {error}") from error

@@ -6,7 +6,7 @@ import os
 import sqlite3
 import sys
 import time
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing, suppress
 from typing import IO
 
@@ -14,10 +14,12 @@ import click
 import msgspec
 
 from replidict.client import Client
+from replidict.command.formats.csv_files import read_csv
 from replidict.command.formats.detection import FORMATS, read_entries
-from replidict.command.formats.input_limits import check_size, encode_within, long_ints
+from replidict.command.formats.input_limits import check_size, encode_within, long_ints, longest_entry
 from replidict.command.formats.json_files import duplicate_key
-from replidict.command.formats.source import FileEntry, InvalidFile
+from replidict.command.formats.source import FileEntry, InvalidFile, read_chunks
+from replidict.command.formats.sqlite_tables import open_table
 from replidict.command.literals import utf8
 from replidict.command.lock import connect_without_copy
 from replidict.command.options import (
@@ -147,26 +149,48 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
     help="json, toml, env, etcd or consul.  [default: detect]",
 )  # fmt: skip
+@click.option("--key", type=utf8, metavar="COLUMN", help="Read CSV or TSV, with the keys in this column.")
+@click.option("--table", type=utf8, metavar="NAME", help="With --key: read this table of a SQLite file.")
 @as_json_option
 @node_options
 def import_file(
-    file: str, prefix: str, file_format: str | None, as_json: bool, node: str, timeout: float, protection: Protection
+    file: str,
+    prefix: str,
+    file_format: str | None,
+    key: str | None,
+    table: str | None,
+    as_json: bool,
+    node: str,
+    timeout: float,
+    protection: Protection,
 ) -> None:
-    """Import keys from an export, a settings file, etcd or Consul.
+    """Import an export, a table, a settings file, etcd or Consul.
 
     FILE may be - for standard input. Nothing is written until the whole file has been
-    checked. Existing keys are overwritten, except jobs and stream entries.
+    checked. Existing keys are overwritten, except jobs and stream entries. With --table and
+    --prefix, an integer key becomes a string.
     """
     name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
+    if key is not None and file_format is not None:
+        raise click.UsageError("--key reads a table, and --format another kind of file: give only one of them")
+    if table is not None and key is None:
+        raise click.UsageError("--table needs --key COLUMN: name the column that has the keys")
+    if table is not None and file == "-":
+        raise click.UsageError("--table can't read standard input: give the database's file")
     connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
         try:
-            with click.open_file(file, "rb") as opened, long_ints():
-                _check(opened, read_entries(opened, limits, file, file_format), checked, prefix, limits)
+            if key is not None and table is not None:
+                with open_table(file, table, key) as source:
+                    _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
+            else:
+                with click.open_file(file, "rb") as opened, long_ints():
+                    entries = _read_text(opened, limits, file, file_format, key)
+                    _check(checked.add(entries, prefix, limits), _position_in(opened))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
         except InvalidFile as error:
@@ -188,18 +212,30 @@ def import_file(
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
 
 
-def _check(
-    file: IO[bytes], entries: Iterator[FileEntry], checked: Checked, prefix: str, limits: msg.LimitsAnswer
-) -> None:
-    """Check the entries of a file, and add them to `checked`. Raises `InvalidFile` if something is wrong with the
-    file, or `sqlite3.Error` if the entries can't be stored in a temporary file."""
-    size = 0
+def _read_text(
+    file: IO[bytes], limits: msg.LimitsAnswer, name: str, file_format: str | None, key: str | None
+) -> Iterator[FileEntry]:
+    if key is None:
+        return read_entries(file, limits, name, file_format)
+    return read_csv(read_chunks(file), longest_entry(limits), key, lambda text: click.echo(f"Hint: {text}", err=True))
+
+
+def _position_in(file: IO[bytes]) -> Callable[[], float] | None:
+    """Return a function that tells what fraction of a file has been read, or None if its size is unknown."""
     with suppress(OSError):  # raised if the stream has no file descriptor
-        size = os.fstat(file.fileno()).st_size  # 0 for a pipe
-    with progress("Checking", hidden=not size) as show:
-        for _ in checked.add(entries, prefix, limits):
-            if size:
-                show(file.tell() / size)
+        if size := os.fstat(file.fileno()).st_size:  # 0 for a pipe
+            return lambda: file.tell() / size
+    return None
+
+
+def _check(steps: Iterator[None], done: Callable[[], float] | None) -> None:
+    """Run `Checked.add`, and show its progress if that is known. Raises `InvalidFile` if something is wrong with the
+    file, or `sqlite3.Error` if the entries can't be stored in a temporary file."""
+    with progress("Checking", hidden=done is None) as show:
+        for _ in steps:
+            if done is not None:
+                show(done())
+        show(1)
 
 
 def _write(client: Client, checked: Checked) -> int:

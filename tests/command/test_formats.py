@@ -324,7 +324,7 @@ def test_an_invalid_dotenv_file(text, why):
         ("setup.cfg", "[app]\nversion = 2.10\n", "line 2: .* INI .* pass --format"),
         ("-", "; settings\n[app]\nname = shop\n", "this looks like an INI file"),
         ("-", "app.name=shop\n", "this looks like a properties file"),
-        ("-", "key,value\na,1\n", "this looks like CSV"),
+        ("-", "key,value\na,1\n", "this looks like CSV, which needs --key"),
         ("-", '<?xml version="1.0"?>\n<a/>', "this looks like XML"),
         ("-", '{"action": "get", "node": {"key": "/a", "value": "1"}}', "etcd's v2 API"),
         ("-", '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {}, "data": {"a": "1"}}', "Kubernetes"),

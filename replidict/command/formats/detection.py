@@ -36,11 +36,12 @@ _YAML = "YAML"
 _XML = "XML"
 _CSV = "CSV"
 _UNSUPPORTED = "which can't be imported: convert it to JSON, TOML or a .env file"
+_NEEDS_KEY = "which needs --key COLUMN: name the column that has the keys"
 
 _BY_SUFFIX = {
     ".ini": _INI, ".properties": _PROPERTIES, ".yaml": _YAML, ".yml": _YAML, ".xml": _XML, ".csv": _CSV, ".tsv": _CSV,
 }  # fmt: skip
-"""The formats that are not supported."""
+"""The formats that are not supported, or not without `--key`."""
 
 _COMMENTS = r"(?>\s++|[#;!][^\n]*+)*+"
 _BARE_VALUE = r"[=:][ \t]*+[^\s\"'\[{]"
@@ -128,7 +129,11 @@ def _read_unsupported(text: str, longest: int, description: str) -> Iterator[Fil
     if not (not_plain and not_plain.search(text)):
         with suppress(NotToml):
             return read_toml(text, longest)
-    raise InvalidFile(f"this is {description}, {_UNSUPPORTED}. If it is one of these already, pass --format")
+    raise InvalidFile(f"this is {_with_advice(description)}. If it is JSON, TOML or a .env file, pass --format")
+
+
+def _with_advice(description: str) -> str:
+    return f"{description}, {_NEEDS_KEY if description == _CSV else _UNSUPPORTED}"
 
 
 def _read_probable_env(text: str, longest: int) -> Iterator[FileEntry]:
@@ -153,8 +158,9 @@ def _read_probable_toml(text: str, longest: int) -> Iterator[FileEntry]:
     except NotToml as error:
         for description, pattern in _BY_CONTENT.items():
             if pattern.match(text):
-                raise InvalidFile(f"this looks like {description}, {_UNSUPPORTED}. It is {error}") from error
-        raise InvalidFile(f"it is not a JSON object, and {error}. If it is a .env file, pass --format env") from error
+                raise InvalidFile(f"this looks like {_with_advice(description)}. It is {error}") from error
+        advice = "If it is a .env file, pass --format env. If it is CSV, pass --key COLUMN"
+        raise InvalidFile(f"it is not a JSON object, and {error}. {advice}") from error
     if (respelled := _RESPELLED.search(text)) and not _TYPICAL_TOML.search(text):
         raise _ambiguous(line_at(text, respelled.start()))
     return entries

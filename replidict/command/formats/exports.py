@@ -33,11 +33,16 @@ END = {MARK: "end"}
 """The last line of an export."""
 
 _parser = json.JSONDecoder(object_pairs_hook=lambda pairs: from_tagged(unique_members(pairs)), parse_float=exact_float)
-_write_json = json.JSONEncoder(allow_nan=False).encode
+write_json = json.JSONEncoder(allow_nan=False).encode
 
 
 def line_of(entry: msg.EncodedEntry) -> str:
-    """Return this entry as a line of an export. Raises `DecodingError` for a value of a custom codec that the node does
+    """Return this entry as a line of an export. Raises the same errors as `fields_of`."""
+    return write_json(fields_of(entry)) + "\n"
+
+
+def fields_of(entry: msg.EncodedEntry) -> dict[str, object]:
+    """Return what an export has for this entry. Raises `DecodingError` for a value of a custom codec that the node does
     not have, because no `import` could read it."""
     if entry.value is not None and entry.value.startswith(LABEL):
         value_of(decode, decode_key(entry.key), entry.value)
@@ -52,7 +57,7 @@ def line_of(entry: msg.EncodedEntry) -> str:
         line["expires_at_ms"] = entry.wall_ms
     if entry.job is not None and (job := msgspec.to_builtins(entry.job)):
         line["job"] = job
-    return _write_json(line) + "\n"
+    return line
 
 
 def from_line(line: str) -> Any:

@@ -18,14 +18,17 @@ from replidict.protocol.client_messages import JobDetails
 CHUNK = 64 * 1024
 """How many bytes to read at a time."""
 
+_CONVERT = "save what is in it as JSON, TOML or CSV"
 _BINARY = {
-    b"SQLite format 3": "an SQLite database",
-    b"\x80": "a pickle",
-    b"\x1f\x8b": "a file compressed with gzip",
-    b"PK\x03\x04": "a ZIP file or a spreadsheet",
-    b"REDIS00": "a Redis dump",
+    b"SQLite format 3": "an SQLite database: pass --table NAME and --key COLUMN",
+    b"\x80": f"a pickle: {_CONVERT}",
+    b"\x1f\x8b": "a file compressed with gzip: unpack it first",
+    b"PK\x03\x04": f"a ZIP file or a spreadsheet: {_CONVERT}",
+    b"\xd0\xcf\x11\xe0": f"a file of Microsoft Office: {_CONVERT}",
+    b"REDIS00": f"a Redis dump: {_CONVERT}",
 }
-"""Binary files that users may try to import by mistake. Maps the first bytes of such a file to a description."""
+"""Binary files that users may try to import by mistake. Maps the first bytes of such a file to what it is, and
+what to do."""
 
 _NOT_TEXT = re.compile(r"[\0\ud800-\udfff]")
 
@@ -64,7 +67,7 @@ def read_chunks(file: IO[bytes]) -> Iterator[str]:
     data = file.read(CHUNK)
     for signature, description in _BINARY.items():
         if data.startswith(signature):
-            raise InvalidFile(f"this is {description}: save what is in it as JSON or TOML")
+            raise InvalidFile(f"this is {description}")
     encoding = json.detect_encoding(data[:4])
     # Invalid UTF-8 becomes lone surrogates, so that the error can show the line.
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)("surrogateescape"), translate=True)
@@ -116,6 +119,6 @@ def join_chunks(chunks: Iterable[str], limit: int) -> str:
     for chunk in chunks:
         length += len(chunk)
         if length > limit:
-            raise InvalidFile(f"it has more than {limit:,} characters, and only an export may be that long: split it")
+            raise InvalidFile(f"it has more than {limit:,} characters, and is neither an export nor a table: split it")
         pieces.append(chunk)
     return "".join(pieces)
