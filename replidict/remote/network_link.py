@@ -7,8 +7,7 @@ Rules:
 1. The process tries the addresses that it was given and those of the members that its last node reported (see
    `node_search`). The other attempts continue until its node reports a leader, so that a nearby node without one can't
    shut out distant ones.
-2. It leaves a node that has been silent, without a leader, or behind (see `node_health`) for `FAILOVER_AFTER` seconds.
-   It also leaves one whose answers are `overdue`. Time in which this process was paused doesn't count.
+2. It leaves a node that is silent, without a leader, behind or slow (see `node_judge`).
 3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
    *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
 4. The first copy is shown to readers once it is current. If its node is not, the process takes the copy on to the other
@@ -39,9 +38,8 @@ from replidict.protocol import copy_messages as msg
 from replidict.protocol.member_names import is_placeholder
 from replidict.remote.eras import Eras
 from replidict.remote.link import NodeLink, decoded, program_name
-from replidict.remote.node_health import NodeHealth
+from replidict.remote.node_judge import PROMPT, NodeJudge, Verdict
 from replidict.remote.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, DialedConnection, Dialer, Host, NodeSearch
-from replidict.remote.overdue import PATIENCE, PROMPT, Overdue
 from replidict.remote.side_connection import SideConnection
 from replidict.remote.way_back import WayBack
 from replidict.runtime.logging_thread import LogThrottle
@@ -50,17 +48,6 @@ from replidict.status import Status
 from replidict.transport.framing import WireError
 from replidict.transport.timeouts import PING_INTERVAL
 from replidict.version import THIS
-
-FAILOVER_AFTER = 2.0
-"""How long a node may be silent, without a leader, or behind before the process leaves it, in seconds."""
-
-SHORTEST_STAY = 0.5
-"""How long the process stays with a node that has no leader either, in seconds. In a long outage, this grows to
-`FAILOVER_AFTER`, so that the nodes are not kept busy with handshakes."""
-
-LONGEST_LAG = 16.0
-"""If all nodes are behind, moving only adds to their load. So the lag that the process accepts doubles with each such
-move, up to this many seconds, and is reset once a node has served it for that long."""
 
 SEARCH_FOR = 3.0
 """How long a process that has loaded an old copy looks for a current one, in seconds, or half its timeout if that is
@@ -100,17 +87,12 @@ class NetworkLink(NodeLink):
         """The host of the current or last connection. The node may know itself under another address."""
         self._way_back = WayBack(self.search, self._dialer, clock, rng, self._on_message)
         self._side: SideConnection | None = None
-        self._health = NodeHealth()
-        self._overdue = Overdue()
-        self._accepted_lag = FAILOVER_AFTER
+        self._judge = NodeJudge(clock(), lambda: self.search.has_other(self.host))
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
         self._old_secret = False
         self._pong: msg.Pong | None = None
         self._ping_at = -inf
         self._stepped_at = clock()
-        self._heard_at = self._stepped_at
-        self._led_at = self._stepped_at
-        self._answered_at = self._stepped_at
         self._arrived_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
         self._log_throttle = LogThrottle("connected process")
@@ -153,7 +135,7 @@ class NetworkLink(NodeLink):
 
     @override
     def slowness(self) -> str | None:
-        if not self.accepted or (waited := self._overdue.ping_wait(self.clock())) <= PROMPT:
+        if not self.accepted or (waited := self._judge.ping_wait(self.clock())) <= PROMPT:
             return None
         return (
             f"the node {self.address} has not answered a ping for {waited:.1f} s. The link from this process to it is "
@@ -162,7 +144,7 @@ class NetworkLink(NodeLink):
 
     @override
     def lag(self) -> float | None:
-        return self._overdue.lag()
+        return self._judge.link_lag()
 
     @override
     def unreachable(self, seconds: float) -> ReplidictError:
@@ -190,7 +172,7 @@ class NetworkLink(NodeLink):
         elif self.connection.dead:
             return -inf
         else:
-            due = min(self._ping_at, self._heard_at + FAILOVER_AFTER, self._leave_at)
+            due = min(self._ping_at, self._judge.node_due)
         if self._loaded_at is not None and not self.copy.is_readable:
             due = min(due, self._stepped_at + self._search_for / 10)
         return due
@@ -198,15 +180,8 @@ class NetworkLink(NodeLink):
     @override
     def step(self) -> None:
         now = self.clock()
-        paused = now - self._stepped_at - self._ping_interval
         self._stepped_at = now
-        if paused > 0:  # rule 2
-            self._heard_at += paused
-            self._led_at += paused
-            self._answered_at += paused
-            self._health.excuse(paused)
-            if paused > self._ping_interval:
-                self._overdue.excuse(now)
+        if paused := self._judge.clock.step(now, self._ping_interval):
             self.search.on_pause(paused)
         if self.connection is not None:
             self._check(self.connection, now)
@@ -219,58 +194,33 @@ class NetworkLink(NodeLink):
         self._dialer.tick()
 
     def _check(self, connection: DialedConnection, now: float) -> None:
-        self._heard_at = max(self._heard_at, connection.received_at)
-        # On a half-broken link, a node finds its leader again and again, but never becomes current.
-        if (self._route is not None and self._health.doubted_at is None) or self.copy.is_receiving_state:
-            self._led_at = self._heard_at
-        if self._route is None or self.copy.is_receiving_state:
-            self._health.excuse(self._health.lag)
         if connection.dead:
             self.move_on(connection.why)
-        elif now >= self._heard_at + FAILOVER_AFTER:
-            self.move_on(f"it has been silent for {FAILOVER_AFTER:g} s")
-        elif now >= self._leave_at:
-            self.move_on("it has no leader")
-        elif self._health.lag >= self._accepted_lag and self.search.has_other(self.host):
-            self._leave_slow_node("it has fallen behind its cluster")
-            self._accepted_lag = min(2 * self._accepted_lag, LONGEST_LAG)
+        elif verdict := self._judge.judge_node(connection.received_at, self.copy.is_receiving_state):
+            self._leave_node(verdict)
         elif now >= self._ping_at:
             self._check_answers(connection, now)
 
     def _check_answers(self, connection: DialedConnection, now: float) -> None:
         """Leave the node if its answers are overdue, and otherwise send the next ping."""
-        overdue = self._overdue
-        overdue.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates, now)
-        self._heard_at = max(self._heard_at, overdue.uploaded_at)
-        if self.copy.is_receiving_state or not self.copy.is_readable:
-            overdue.excuse(now)
-        elif self._route is None:  # the node gets to answer one ping under its next leader
-            overdue.postpone(now + self._ping_interval + PING_INTERVAL)
-        due = overdue.due
-        if now >= due and self.search.has_other(self.host):
-            self._leave_slow_node(
-                f"an answer has been overdue for {overdue.patience:g} s, so the link to it, or from it to the leader, "
-                "is slow or loses packets"
-            )
-            overdue.on_move(now)
+        judge = self._judge
+        judge.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates)
+        is_loading = self.copy.is_receiving_state or not self.copy.is_readable
+        if verdict := judge.judge_answers(self._ping_interval, is_loading=is_loading):
+            self._leave_node(verdict)
             return
         self._ping(now)
-        if now < due < self._ping_at:
-            self._ping_at = due
+        if now < judge.answers_due < self._ping_at:
+            self._ping_at = judge.answers_due
         self.search.look_ahead(now)
-        if self._is_served(now):
+        if judge.is_served:
             self.search.served_at = now
         if self.copy.is_readable and not self.search.is_given(self.host):
             self._return_if_possible(now)
 
-    def _is_served(self, now: float) -> bool:
-        """Whether the node has a leader and is current, and the process has not only just arrived."""
-        has_stayed = self._arrived_at is not None and now >= self._arrived_at + PROMPT
-        return has_stayed and self._route is not None and self._health.doubted_at is None
-
     def _return_if_possible(self, now: float) -> None:
         """Move to a given address, if one has passed its trial (rule 6)."""
-        may_move = not (self._changes or self._overdue.is_excused(now))
+        may_move = not (self._changes or self._judge.is_excused)
         if (found := self._way_back.step(self._hello_for_trial, self.last_applied, may_move=may_move)) is not None:
             host, connection = found
             host.avoid(AVOID_AFTER_RETURN, now)
@@ -286,20 +236,9 @@ class NetworkLink(NodeLink):
         self._ping_at = now + self._ping_interval
         self._eras.current()  # so that an idle time is no gap
         if self.post(msg.Ping(now)):
-            self._overdue.on_ping(now)
-        is_held_up = self._overdue.is_uploading and now >= self._heard_at + PING_INTERVAL
-        if (is_held_up or now >= self._answered_at + FAILOVER_AFTER) and self.copy.is_readable:
+            self._judge.on_ping(now)
+        if self._judge.needs_side_ping and self.copy.is_readable:
             self.post_urgently(msg.Ping(now))
-        if self._arrived_at is not None and now >= self._arrived_at + LONGEST_LAG and self._health.doubted_at is None:
-            self._accepted_lag = FAILOVER_AFTER
-
-    @property
-    def _leave_at(self) -> float:
-        """When to leave the node if it still has no leader."""
-        if self._route is not None or self._arrived_at is None or not self.search.has_other(self.host):
-            return inf
-        stay = min(max((self._arrived_at - self._led_at) / 8, SHORTEST_STAY), FAILOVER_AFTER)
-        return max(self._led_at + FAILOVER_AFTER, self._arrived_at + stay)
 
     @property
     def _search_for(self) -> float:
@@ -309,12 +248,13 @@ class NetworkLink(NodeLink):
         """Show the first copy, or look for a node that can bring it up to date (rule 4)."""
         if self._loaded_at is None:
             self._loaded_at = now
-        wanted = self._health.first_current
+        health = self._judge.health
+        wanted = health.first_current
         if wanted is not None and self.last_applied >= wanted:
             self.copy.show_copy()
             return
         is_over = now >= self._loaded_at + self._search_for
-        if not is_over and self._arrived_at is not None and self._health.doubted_at is not None:
+        if not is_over and self._arrived_at is not None and not health.is_current:
             has_had_its_time = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
             if self._route is None or has_had_its_time:
                 if self.search.has_untried:
@@ -322,7 +262,7 @@ class NetworkLink(NodeLink):
                 else:
                     is_over = self._route is None
         if is_over:
-            if wanted is None or self._health.doubted_at is not None:
+            if wanted is None or not health.is_current:
                 why = (
                     f"has found no node that is up to date, so plain reads may return old values until it does. It has "
                     f"the copy of {self.address}. Check that a majority of the members is running and reachable"
@@ -330,12 +270,13 @@ class NetworkLink(NodeLink):
                 self._log_throttle.log("old copy", now, why)
             self.copy.show_copy()
 
-    def _leave_slow_node(self, why: str) -> None:
-        """The slow link may be the leader's, which is then about to hand over. So try the other members first."""
-        if self.leader is not None:
-            self.search.postpone(self.leader, self.clock())
-        self.host.avoid(AVOID_IF_SLOW, self.clock())
-        self.move_on(why)
+    def _leave_node(self, verdict: Verdict) -> None:
+        if verdict.is_slow:
+            # The slow link may be the leader's, which is then about to hand over. So try the other members first.
+            if self.leader is not None:
+                self.search.postpone(self.leader, self.clock())
+            self.host.avoid(AVOID_IF_SLOW, self.clock())
+        self.move_on(verdict.why)
 
     def move_on(self, why: str) -> None:
         """Drop the connection, and try the next host."""
@@ -353,7 +294,7 @@ class NetworkLink(NodeLink):
         self._side = None
         self._way_back.close()
         self._arrived_at = None
-        self._health = NodeHealth()
+        self._judge.on_disconnected()
         self._eras.begin()
         super().lost()
 
@@ -369,9 +310,7 @@ class NetworkLink(NodeLink):
         self._eras.begin()
         self._eras.current()  # so that the time without a node is not taken for a gap later
         self._refusal = None
-        self._heard_at = now
-        self._answered_at = now
-        self._overdue.reset(now)
+        self._judge.on_connected(now)
         self._ping_at = now + self._ping_interval
         self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
         self._introduce(connection, self._hello(now))
@@ -403,9 +342,8 @@ class NetworkLink(NodeLink):
         match message:
             case msg.Pong():
                 self._pong = message
-                self._answered_at = message.echo
-                self._overdue.on_pong(message, self.clock())
-                self._judge(message, self.post)
+                self._judge.on_pong(message, self.clock())
+                self._ask_for_proof(self.post)
             case msg.Connected(identity, address, old_secret, level):
                 self.node_level = level
                 self._note_secret(address, old_secret)
@@ -422,7 +360,7 @@ class NetworkLink(NodeLink):
 
     @override
     def on_part(self, query: int | None) -> None:
-        self._overdue.on_part(("update", self.updates) if query is None else query, self.clock())
+        self._judge.on_part(("update", self.updates) if query is None else query, self.clock())
 
     def _note_secret(self, address: str, is_old: bool) -> None:
         if is_old and not self._old_secret:
@@ -436,25 +374,22 @@ class NetworkLink(NodeLink):
     def _on_side(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         if isinstance(message, msg.Pong):
-            if self._overdue.is_uploading:
-                self._heard_at = self.clock()
-            self._judge(message, self.post_urgently)
+            self._judge.on_side_pong(message, self.clock())
+            self._ask_for_proof(self.post_urgently)
         elif isinstance(message, msg.Reply | msg.Renewed):
             self.copy.on_message(message)
 
-    def _judge(self, pong: msg.Pong, post: Callable[[msg.AskIndex], bool]) -> None:
-        """Update the node's health. `post` sends a message on the connection that this answer has come from."""
-        health = self._health
-        health.on_pong(pong, self.clock())
+    def _ask_for_proof(self, post: Callable[[msg.AskIndex], bool]) -> None:
+        """Request a read index if the node may be behind. `post` sends on the connection that has just answered."""
+        health = self._judge.health
         if health.needs_read_index:
             self.ask(health.on_read_index, post)
 
     @override
     def on_status(self, message: msg.NodeStatus) -> None:
         """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
-        if message.status.term > self.term:  # with another leader, other nodes may be the slow ones
-            self._accepted_lag = FAILOVER_AFTER
-            self._overdue.patience = PATIENCE
+        is_new_term = message.status.term > self.term
+        self._judge.on_status(self.clock(), has_leader=message.route is not None, is_new_term=is_new_term)
         super().on_status(message)
         search = self.search
         known = search.addresses if message.route is None else search.given

@@ -19,38 +19,40 @@ RECENT = 1.0
 
 
 class NodeHealth:
-    """What one connection has shown about its node. All times are on this process's clock."""
+    """What one connection has shown about its node. The caller chooses the clock."""
 
     def __init__(self) -> None:
         self.first_current: int | None = None
         """A copy that has applied the log up to this index was current at some time since the connection was made."""
-        self.doubted_at: float | None = None
-        """Since when the node has had to prove that it is current, or None."""
+        self.is_current = True
+        """False while the node has to prove that it is current."""
+        self._doubted_at = -inf  # since when it has had to
         self._read_index: int | None = None
-        self._echo = -inf
+        self._asked_at = -inf  # when the last answered ping was sent
 
     @property
     def lag(self) -> float:
         """For how many seconds the node has failed to prove that it is current (rule 3)."""
-        return 0.0 if self.doubted_at is None else max(self._echo - self.doubted_at, 0.0)
+        return 0.0 if self.is_current else max(self._asked_at - self._doubted_at, 0.0)
 
     @property
     def needs_read_index(self) -> bool:
         """Whether to request a read index, and to pass it to `on_read_index`."""
-        return self.doubted_at is not None and self._read_index is None
+        return not self.is_current and self._read_index is None
 
-    def on_pong(self, pong: msg.Pong, now: float) -> None:
-        """Judge the node by its answer to a ping."""
-        if pong.echo < self._echo:
+    def on_pong(self, pong: msg.Pong, asked_at: float, now: float) -> None:
+        """Note the node's answer to the ping that was sent at `asked_at`."""
+        if asked_at < self._asked_at:
             return  # it was overtaken on the side connection
-        self._echo = pong.echo
+        self._asked_at = asked_at
         if pong.age <= RECENT:
             self._note_current(pong.index)
         if pong.age <= RECENT or (self._read_index is not None and pong.applied >= self._read_index):
-            self.doubted_at = None
+            self.is_current = True
             self._read_index = None
-        elif self.doubted_at is None:
-            self.doubted_at = now
+        elif self.is_current:
+            self.is_current = False
+            self._doubted_at = now
 
     def on_read_index(self, index: int | None) -> None:
         """Note the index that the node must reach (rule 2)."""
@@ -58,10 +60,9 @@ class NodeHealth:
             self._read_index = index
             self._note_current(index)
 
-    def excuse(self, seconds: float) -> None:
-        """Don't count these seconds as lag, because the node had no leader or this process did not run."""
-        if self.doubted_at is not None:
-            self.doubted_at += seconds
+    def forgive_lag(self) -> None:
+        """Count the lag from zero again, because the node has had no chance to catch up."""
+        self._doubted_at = max(self._doubted_at, self._asked_at)
 
     def _note_current(self, index: int) -> None:
         if self.first_current is None:

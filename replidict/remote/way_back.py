@@ -21,8 +21,8 @@ from replidict.errors import ReplidictError
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import decoded
 from replidict.remote.node_health import NodeHealth
+from replidict.remote.node_judge import PROMPT
 from replidict.remote.node_search import ATTEMPT_TIMEOUT, DialedConnection, Dialer, Host, NodeSearch
-from replidict.remote.overdue import PROMPT
 from replidict.transport.framing import WireError
 
 TRIAL = 3.0  # seconds
@@ -78,13 +78,13 @@ class _Trial:
     def _on_pong(self, pong: msg.Pong) -> None:
         now = self._clock()
         health = self._health
-        health.on_pong(pong, now)
+        health.on_pong(pong, pong.echo, now)
         self._asked_at = None
         if now - pong.echo > PROMPT or health.lag > PROMPT:
             raise WireError("closed", "it is slow or behind")
         if health.needs_read_index:
             self.connection.send(msg.encode(msg.AskIndex(0)))
-        if self.passed_at is None and health.doubted_at is None and now >= self._led_since + TRIAL:
+        if self.passed_at is None and health.is_current and now >= self._led_since + TRIAL:
             self.passed_at = pong.applied
 
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from replidict import ReplicatedDict
-from replidict.remote import network_link
+from replidict.remote import network_link, node_judge
 from replidict.runtime import gil_monitor, logging_thread, pauses, watchdog
 from tests.chaos.account import Account
 from tests.chaos.connected import Program
@@ -33,7 +33,8 @@ TIMEOUT = 300.0
 
 IDLE_TIMERS = [
     (network_link, "PING_INTERVAL"),
-    (network_link, "FAILOVER_AFTER"),
+    (node_judge, "PING_INTERVAL"),
+    (node_judge, "FAILOVER_AFTER"),
     (logging_thread, "SLEEP"),
     (gil_monitor, "SAMPLE_EVERY"),
     (pauses, "SLEEP"),

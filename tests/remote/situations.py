@@ -132,12 +132,12 @@ SITUATIONS = [
     Situation(
         "a link is slow after a node was behind",
         {5: STALE, 8: dict(age=0), 10: NO_ANSWERS},
-        {7.625: BEHIND, 13.125: OVERDUE}, 17,
+        {7.625: BEHIND, 16.125: OVERDUE}, 17,
     ),
     Situation(
         "a node is behind after a link was slow",
         {5: NO_ANSWERS, 8: dict(delay=0), 10: STALE},
-        {8: OVERDUE, 12.625: BEHIND}, 15,
+        {8: OVERDUE, 14.625: BEHIND}, 15,
     ),
 
     # Late writes
@@ -161,6 +161,7 @@ SITUATIONS = [
         {5: NO_ANSWERS} | {at: dict(download=(str(at), LARGE)) for at in range(6, 12)},
         {8: OVERDUE},
     ),
+    # The program can't tell such a message from a single value, so it leaves later than in the row above.
     Situation(
         "several of them share a message, which takes 2.5 s",
         {5: NO_ANSWERS, 5.5: dict(download=("a", LARGE)), 8: dict(download=None)},
@@ -183,16 +184,16 @@ SITUATIONS = [
     ),
     Situation("a pause while the node is behind", {5: STALE, 6: PAUSE, 65: RESUME}, {66.125: BEHIND}, 68),
     Situation("a pause while an answer is on its way", {5: dict(delay=1), 5.5: PAUSE, 65: RESUME}, {}, 70),
-    Situation("a pause while an answer is late", {5: NO_ANSWERS, 6: PAUSE, 65: RESUME}, {68: OVERDUE}, 70),
+    Situation("a pause while an answer is late", {5: NO_ANSWERS, 6: PAUSE, 65: RESUME}, {66.625: OVERDUE}, 70),
     Situation(
         "a write from before a pause becomes the oldest",
         {4: dict(write=(4, 100)), 5: PAUSE, 65: RESUME, 65.5: dict(write=(4.5, 100), age=2.0)},
-        {68: OVERDUE}, 70,
+        {67.125: OVERDUE}, 70,
     ),
     Situation(
         "the program runs only every other second, and gets no answers",
         {5: NO_ANSWERS} | {at + 0.125: PAUSE for at in range(6, 30, 2)} | dict.fromkeys(range(8, 32, 2), RESUME),
-        {}, 20,
+        {14: OVERDUE}, 20,
     ),
 ]
 # fmt: on

@@ -1,84 +1,87 @@
 """A connected program leaves its node when the table in `situations` says so, and at no other time."""
 
-import random
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
 from replidict.copy.proposals import InFlight
-from replidict.protocol import copy_messages as msg
-from replidict.remote.network_link import NetworkLink
+from replidict.protocol.copy_messages import Pong
+from replidict.remote.node_judge import NodeJudge
+from replidict.remote.running_clock import PAUSES_KEPT, RunningClock
+from replidict.transport.timeouts import PING_INTERVAL
 from tests.remote.situations import BEHIND, NO_LEADER, OVERDUE, SILENT, SITUATIONS, Conditions
 
 TICK = 1 / 8
 
 
 class Program:
-    """A link whose node and connection behave as `conditions` say."""
+    """Tells a judge what a link would tell it, if the node and the connection behaved as `conditions` say."""
 
     def __init__(self):
         self.now = 0.0
         self.conditions = Conditions()
         self.leaves = {}
-        self.link = link = NetworkLink(
-            Mock(applied_index=1), addresses=["node"], network=lambda: (None, Mock()), clock=lambda: self.now,
-            wall_clock=lambda: 0.0, rng=random.Random(1), timeout=10,
-        )  # fmt: skip
-        link.copy = Mock(prefixes=None)
-        link.copy.proposals.in_flight = lambda: self.conditions.write and InFlight(*self.conditions.write)
-        link.search = Mock(addresses=[], given=[], has_other=lambda host: self.conditions.has_other)
-        link._hello = lambda now: None
-        link._introduce = lambda connection, hello: setattr(link, "connection", connection)
-        link._seek = lambda now: self.connect()
-        link.search.fail = lambda host, why, now: self.leaves.update({now: str(why)})
-        link.post = self.post
-        link.post_urgently = lambda message: False
-        link.ask = lambda answer, post: answer(1 if self.conditions.confirms else 2)
+        self.judge = NodeJudge(self.now, lambda: self.conditions.has_other)
+        self.term = 0
         self.download = None
+        self.received = 0
         self.connect()
 
     def connect(self):
-        self.pongs = []
+        self.pongs = []  # when each arrives, and when its ping was sent
         self.reported = None
-        self.connection = SimpleNamespace(
-            received_at=self.now, arriving=0, dead=False, progress=self.progress, close=lambda: None
-        )
-        self.link._use(self.link.host, self.connection, self.now)
+        self.ping_at = self.now + PING_INTERVAL
+        self.connection = SimpleNamespace(received_at=self.now, arriving=0, progress=self.progress)
+        self.judge.on_connected(self.now)
 
     def progress(self):
         upload = self.conditions.upload
         return self.now if upload == "moving" else 0, upload != "delivered"
 
-    def post(self, ping):
-        self.pongs.append((self.now + self.conditions.delay, self.now))
-        return True
-
     def receive(self):
         conditions = self.conditions
-        link = self.link
-        link.copy.is_receiving_state = conditions.is_loading
+        judge = self.judge
         if conditions.is_streaming:
             self.connection.received_at = self.now
         if self.reported != (conditions.has_leader, conditions.term):
             self.reported = conditions.has_leader, conditions.term
             self.connection.received_at = self.now
-            link.on_status(Mock(route=conditions.has_leader or None, status=Mock(term=conditions.term, peers=())))
+            judge.on_status(self.now, has_leader=conditions.has_leader, is_new_term=conditions.term > self.term)
+            self.term = conditions.term
         for arrives, echo in self.pongs:
             if arrives <= self.now:
                 self.connection.received_at = self.now
-                link._on_message(msg.encode(msg.Pong(echo, 0, 1, conditions.age, 1, conditions.leader_age)))
-        self.pongs = [pong for pong in self.pongs if pong[0] > self.now]
+                judge.on_pong(Pong(echo, 0, 1, conditions.age, 1, conditions.leader_age), self.now)
+                judge.health.on_read_index(1 if conditions.confirms else 2)
+        self.pongs = [(arrives, echo) for arrives, echo in self.pongs if arrives > self.now]
         if conditions.download != self.download:
             self.download = conditions.download
-            link.updates += 1
+            self.received += 1
         self.connection.arriving = conditions.download[1] if conditions.download else 0
         if conditions.scan:
-            link.on_part(conditions.scan)
+            judge.on_part(conditions.scan, self.now)
 
     def step(self):
-        self.link.step()
+        self.judge.clock.step(self.now, PING_INTERVAL)
+        verdict = self.judge.judge_node(self.connection.received_at, self.conditions.is_loading)
+        if verdict is None and self.now >= self.ping_at:
+            verdict = self.ping()
+        if verdict is not None:
+            self.leaves[self.now] = verdict.why
+            self.connect()
+
+    def ping(self):
+        conditions = self.conditions
+        judge = self.judge
+        judge.observe(self.connection, conditions.write and InFlight(*conditions.write), self.received)
+        verdict = judge.judge_answers(PING_INTERVAL, is_loading=conditions.is_loading)
+        judge.on_ping(self.now)
+        self.pongs.append((self.now + conditions.delay, self.now))
+        self.ping_at = self.now + PING_INTERVAL
+        if self.now < judge.answers_due < self.ping_at:
+            self.ping_at = judge.answers_due
+        return verdict
 
 
 def play(situation):
@@ -98,3 +101,20 @@ def play(situation):
 def test_the_verdicts(situation):
     """Each move comes at its time and for its reason."""
     assert play(situation) == situation.leaves
+
+
+def test_the_clock_stops_during_each_pause():
+    """It runs for a second after each step. The last pause has not been noticed by a step yet."""
+    clock = RunningClock(100)
+    pauses = [clock.step(now, 1) for now in (100, 101, 110, 120)]
+    assert pauses == [0, 0, 8, 9]
+    running = {101.5: 101.5, 105: 102, 110.5: 102.5, 115: 103, 120.5: 103.5, 130: 104}
+    assert {moment: clock.at(moment) for moment in running} == running
+
+
+def test_a_forgotten_pause_makes_nothing_look_older():
+    """The clock remembers only so many."""
+    clock = RunningClock(0)
+    for step in range(2 * PAUSES_KEPT):
+        clock.step(10 * step, 1)
+    assert clock.now - clock.at(0) == PAUSES_KEPT - 1

@@ -1,23 +1,18 @@
 """What slow links and a DNS outage look like to users. `slow_link_scenarios` shows that calls succeed meanwhile."""
 
-from math import inf
-from types import SimpleNamespace
-
 import pytest
 
 from replidict.copy.calls import given_up
-from replidict.copy.proposals import InFlight, Write
+from replidict.copy.proposals import Write
 from replidict.copy.queries import Find, Pairs
 from replidict.copy.reads import QueryRead
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.options import Options
-from replidict.protocol.copy_messages import Pong
 from replidict.protocol.peer_messages import Propose
 from replidict.raft import state
 from replidict.remote import node_search
-from replidict.remote.overdue import PATIENCE, Overdue
 from replidict.server import connected_processes
 from tests.simulator.connected import both_ways, connected, wait
 from tests.simulator.connected_scenarios import put_through, started
@@ -238,20 +233,3 @@ def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monke
     write = put_through(program, "key")
     until(cluster, lambda: write.answered, "its write is answered", 2.0)
     assert write.error is None
-
-
-def test_a_late_write_is_not_held_against_a_node_of_an_older_release():
-    """Such a node doesn't tell whether its leader is just as late, so all programs would move under overload."""
-    overdue = Overdue()
-    overdue.on_pong(Pong(echo=5.0, clock=0, index=1, age=2.0, applied=1), now=5.0)
-    overdue.observe(SimpleNamespace(arriving=0), InFlight(since=0.0, largest=100), 1, 5.0)
-    assert overdue.due == inf
-
-
-def test_the_patience_is_reset_despite_rare_heartbeats():
-    """With `heartbeat=1`, the copy of a healthy node is often more than a second old."""
-    overdue = Overdue()
-    overdue.on_move(0.0)
-    for now in range(20):
-        overdue.on_pong(Pong(echo=now, clock=0, index=1, age=1.5, applied=1, leader_age=1.0), now)
-    assert overdue.patience == PATIENCE

@@ -26,7 +26,7 @@ def prefer_a_current_node() -> Replacements:
     yield network_link, "SEARCH_FOR", 0.0
 
 
-@mutant("network_link 2", scenario=scenarios.a_process_leaves_a_node_that_falls_behind)
+@mutant("node judge 2", scenario=scenarios.a_process_leaves_a_node_that_falls_behind)
 def leave_a_lagging_node() -> Replacements:
     """A process stays with a node that has a leader, however far behind it is."""
     yield NodeHealth, "lag", 0.0

@@ -9,96 +9,103 @@ from msgspec.structs import replace
 from replidict.copy.congestion import Congestion
 from replidict.raft import handover, slow_links
 from replidict.raft.slow_links import SlowLinks
-from replidict.remote import overdue
+from replidict.remote import node_judge, transfers
 from replidict.remote.network_link import NetworkLink
-from replidict.remote.overdue import Overdue
+from replidict.remote.node_judge import NodeJudge, Verdict
+from replidict.remote.transfers import Transfers
 from tests.simulator import slow_link_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@mutant("overdue 1", scenario=scenarios.large_messages_miss_the_node)
+@mutant("node judge 3", scenario=scenarios.large_messages_miss_the_node)
 def pings_become_overdue() -> Replacements:
     """A program stays with a node that hears nothing from it."""
-    yield Overdue, "on_ping", lambda self, now: None
+    yield NodeJudge, "on_ping", lambda self, now: None
 
 
-@mutant("overdue 1", scenario=scenarios.a_node_sends_slowly_to_its_program)
+@mutant("node judge 3", scenario=scenarios.a_node_sends_slowly_to_its_program)
 def late_answers_are_not_enough() -> Replacements:
     """A program falls further and further behind, because each late answer counts as a sign of health."""
-    yield Overdue, "on_pong", lambda self, pong, now: self.reset(now)
+
+    def on_pong(self, pong, now):
+        original(self, pong, now)
+        self._excuse(self.clock.at(now))
+
+    original = NodeJudge.on_pong
+    yield NodeJudge, "on_pong", on_pong
 
 
-@mutant("overdue 1", scenario=scenarios.a_node_sends_slowly_to_its_leader)
+@mutant("node judge 3", scenario=scenarios.a_node_sends_slowly_to_its_leader)
 def writes_become_overdue() -> Replacements:
     """A program stays with a node that forwards its writes too slowly."""
-    yield Overdue, "_is_on_the_links", False
+    yield NodeJudge, "_links_delay_writes", False
 
 
-@mutant("overdue 2", scenario=scenarios.the_leader_holds_writes_back)
+@mutant("node judge 4", scenario=scenarios.the_leader_holds_writes_back)
 def stay_if_the_links_work() -> Replacements:
     """All programs move because the cluster is slow."""
-    yield Overdue, "_is_on_the_links", True
+    yield NodeJudge, "_links_delay_writes", True
 
 
-@mutant("overdue 2", scenario=scenarios.all_links_are_overloaded)
+@mutant("node judge 4", scenario=scenarios.all_links_are_overloaded)
 def stay_if_the_leader_is_as_slow() -> Replacements:
     """Programs move from one overloaded node to the next."""
-    yield overdue, "SLOWER", 0
+    yield node_judge, "SLOWER", 0
 
 
-@mutant("overdue 3", scenario=scenarios.a_large_value_goes_there_and_back)
+@mutant("node judge 5", scenario=scenarios.a_large_value_goes_there_and_back)
 def large_transfers_get_time() -> Replacements:
     """A large value starts over on the next node."""
-    yield overdue, "LARGE_BYTES", inf
+    yield transfers, "LARGE_BYTES", inf
 
 
-@mutant("overdue 3", scenario=scenarios.many_small_keys_cross_a_slow_line)
+@mutant("node judge 5", scenario=scenarios.many_small_keys_cross_a_slow_line)
 def a_transfer_may_have_many_parts() -> Replacements:
     """A long scan starts over on the next node."""
     yield NetworkLink, "on_part", lambda self, query: None
 
 
-@mutant("overdue 3", scenario=scenarios.large_values_queue_up_for_a_program)
+@mutant("node judge 5", scenario=scenarios.large_values_queue_up_for_a_program)
 def many_downloads_are_not_one_transfer() -> Replacements:
     """A program never leaves a slow node while the cluster keeps writing large values."""
-    yield overdue, "LONG", 0.0
+    yield transfers, "LONG", 0.0
 
 
-@mutant("overdue 3", scenario=scenarios.large_values_queue_up_for_a_node)
+@mutant("node judge 5", scenario=scenarios.large_values_queue_up_for_a_node)
 def many_uploads_are_not_one_transfer() -> Replacements:
     """A program never leaves a slow node while it keeps writing large values."""
-    yield overdue, "LONG", 0.0
+    yield transfers, "LONG", 0.0
 
 
-@mutant("overdue 3", scenario=scenarios.a_large_upload_stalls)
+@mutant("node judge 5", scenario=scenarios.a_large_upload_stalls)
 def large_transfers_must_advance() -> Replacements:
     """A program waits for an upload that is stuck."""
-    yield Overdue, "_upload_advances", lambda self, connection, size, now: True
+    yield Transfers, "_upload_advances", lambda self, *arguments: True
 
 
-@mutant("overdue 4", scenario=scenarios.a_program_has_a_slow_line_to_all)
+@mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
 def patience_doubles() -> Replacements:
     """A program on a slow line keeps moving."""
-    yield Overdue, "on_move", lambda self, now: None
+    yield NodeJudge, "_leave_slow_node", lambda self, why: Verdict(why, is_slow=True)
 
 
-@mutant("overdue 4", scenario=scenarios.a_program_has_a_slow_line_to_all)
+@mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
 def patience_is_reset() -> Replacements:
     """A program that once had a slow line is slow to leave a bad node."""
-    yield overdue, "WELL_AFTER", inf
+    yield node_judge, "WELL_AFTER", inf
 
 
-@mutant("network link 2", scenario=scenarios.large_messages_miss_a_follower)
+@mutant("node judge 2", scenario=scenarios.large_messages_miss_a_follower)
 def a_glimpse_of_the_leader_is_not_enough() -> Replacements:
     """A program stays with a node that finds its leader again and again, but gets no entries."""
 
-    def check(self, connection, now):
-        if self._route is not None:
-            self._led_at = now
-        original(self, connection, now)
+    def judge_node(self, *arguments):
+        if self._has_leader:
+            self._led_at = self.clock.now
+        return original(self, *arguments)
 
-    original = NetworkLink._check
-    yield NetworkLink, "_check", check
+    original = NodeJudge.judge_node
+    yield NodeJudge, "judge_node", judge_node
 
 
 @mutant("network link 5", scenario=scenarios.a_large_value_is_sent_without_a_copy)
@@ -110,8 +117,8 @@ def an_upload_is_no_silence() -> Replacements:
         self.is_uploading = False
         self.uploaded_at = -inf
 
-    original = Overdue.observe
-    yield Overdue, "observe", observe
+    original = Transfers.observe_upload
+    yield Transfers, "observe_upload", observe
 
 
 @mutant("congestion 3", scenario=scenarios.a_backlog_moves_with_its_program)
