@@ -690,7 +690,7 @@ class RaftNode(DictCopy, EngineListener):
             certificate_ends=engine.transport.certificate_ends,
             gil_wait=self.gil.wait,
             unreachable_leader=shown(engine.links.unreachable_leader()),
-            disk_wait=engine.handover.disk_wait,
+            disk_wait=engine.handover.commits.median,
             leader_priority=engine.handover.priority,
             voter_count=None if members.autopilot is None else members.autopilot.voter_count,
             standbys=all_shown(members.standbys),

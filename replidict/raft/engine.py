@@ -128,7 +128,7 @@ class Engine:
             state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
-        slow_links = SlowLinks(state, outbox, self.replication.rounds, lambda: self.handover.slowest_commit)
+        slow_links = SlowLinks(state, outbox, self.replication.rounds, lambda: self.handover.commits.slowest)
         self.handover: Handover = Handover(
             state, self.transfer, self.digest_comparison, slow_links, leader_priority, listener.gil_wait
         )
@@ -240,9 +240,10 @@ class Engine:
 
     def _commit_to_disk(self) -> None:
         """Write all changes to disk, and send the messages that have waited for that."""
+        store = self.store
         began = self.clock()
-        if self.store.commit(self.state.commit_index):
-            self.handover.note_commit(self.clock() - began)
+        if store.commit(self.state.commit_index):
+            self.handover.commits.note(began, self.clock(), store.last_commit_bytes, store.last_commit_entries)
         if self.outbox.held:
             self.outbox.send_held()
 

@@ -8,10 +8,9 @@ Rules:
 1. Each follower tells the leader its `Fitness` with every acknowledgement. Nodes that lag behind, are closing, have a
    full disk or reach fewer members than the leader are never chosen.
 2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
-3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
-   slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
-   A large commit of several entries may take longer in proportion, because an overloaded leader writes more at once
-   than its followers. That doesn't apply to a leader that is `DISK_BOUND`: its slow disk makes its commits large.
+3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once.
+   A slow disk must still be slow in a commit after that time, because an idle node has only old measurements. Commits
+   that are slow only because they are large don't count (see `RecentCommits.batching`).
 4. A node that has handed over, except for a priority, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
@@ -20,15 +19,19 @@ Rules:
    double with each repeat. Unlike a node that rests, it can still take over from a tie-breaker or a slow leader.
 6. The leader also hands over to a voter that reaches more members, or that has proved to have much faster links (see
    `raft.slow_links`). A member on a slow link takes over only from a tie-breaker.
+
+`HandoverJudge` decides, and `Handover` connects it to the node. `tests/raft/handover_situations.py` has a table of
+situations and their verdicts.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from math import exp, inf
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,21 +46,25 @@ from replidict.runtime.logging_thread import Logger
 logger = Logger(__name__)
 
 CHECK_EVERY = 0.25
+"""How often the leader compares itself with the others, in seconds."""
+
 STEADY = 3.0
-"""The leader compares itself with the others every `CHECK_EVERY` seconds, and acts after `STEADY` seconds (rule 3)."""
+"""For how many seconds a reason must hold before the leader acts on it (rule 3)."""
 
 RETRY_AFTER = 10.0
 """How long the leader waits after a transfer that failed, in seconds. Each attempt holds up writes."""
 
 REST = 60.0
+"""How long the first rest lasts, in seconds (rule 4)."""
+
 MOST_DOUBLINGS = 6
-"""The first rest lasts `REST` seconds, and the longest about an hour (rule 4)."""
+"""How often the rest may double. The longest one lasts about an hour."""
 
 FORGET_AFTER = 600.0
 """A handover or a loss is no longer recent this many seconds after the rest that followed it has ended."""
 
 COMMITS = 7
-"""The wait for the disk is the median of this many commits."""
+"""How many of its latest commits a node judges its disk by."""
 
 SMALL_COMMIT = 256 * 1024
 """Up to this many bytes, the time of a commit hardly depends on its size (rule 3)."""
@@ -92,41 +99,154 @@ class Reason(Enum):
 _PRIORITIES = Reason.TIE_BREAKER, Reason.PRIORITY
 
 
+class Choice(NamedTuple):
+    """To whom the leader hands over, and why."""
+
+    address: str
+    reason: Reason
+    details: str = ""
+    """The measurement behind the reason, for the log."""
+
+
 def is_clearly_slower(delay: float, other: float) -> bool:
     """Whether the first of two delays is much longer than the second."""
     return delay > 2 * other + MARGIN
 
 
-def _able(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
+def _candidates(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
     """Leave out the tie-breakers, unless there is nobody else and the leader is one, too."""
-    return {address: each for address, each in others.items() if each.priority} or ({} if own.priority else others)
+    regular = {address: each for address, each in others.items() if each.priority}
+    return regular if regular or own.priority else others
 
 
-def _fittest(able: Mapping[str, Fitness]) -> str:
-    fastest = min(each.delay for each in able.values())
-    fast = [address for address, each in able.items() if not is_clearly_slower(each.delay, fastest)]
-    return max(sorted(fast), key=lambda address: (able[address].priority, -able[address].delay))
+def _fittest(candidates: Mapping[str, Fitness]) -> str:
+    """Return the address with the highest priority among the fast candidates. Of several, return the fastest."""
+    shortest = min(each.delay for each in candidates.values())
+    fast = [address for address, each in candidates.items() if not is_clearly_slower(each.delay, shortest)]
+    return max(sorted(fast), key=lambda address: (candidates[address].priority, -candidates[address].delay))
 
 
-def choose(own: Fitness, others: Mapping[str, Fitness]) -> tuple[str, Reason] | None:
-    """Return the address of the voter that should take over from the leader, and why. None if the leader should
-    stay."""
-    able = _able(own, others)
-    if not able:
+def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
+    """Return which voter would be a better leader at this moment, and why. None if there is none."""
+    candidates = _candidates(own, others)
+    if not candidates:
         return None
-    most_links = max(each.links for each in able.values())
-    address = _fittest({address: each for address, each in able.items() if each.links == most_links})
-    best = able[address]
+    most_links = max(each.links for each in candidates.values())
+    best_linked = {address: each for address, each in candidates.items() if each.links == most_links}
+    address = _fittest(best_linked)
+    best = candidates[address]
     if best.priority and not own.priority:
-        return address, Reason.TIE_BREAKER
+        return Choice(address, Reason.TIE_BREAKER)
     if best.links > own.links:
-        return address, Reason.REACH
+        return Choice(address, Reason.REACH)
     if is_clearly_slower(own.delay, best.delay):
-        return address, Reason.SLOW
+        return Choice(address, Reason.SLOW)
     # Leave a gap to "clearly slower", or the next leader might hand over again at once.
     if best.priority > own.priority and not is_clearly_slower(1.5 * best.delay, own.delay):
-        return address, Reason.PRIORITY
+        return Choice(address, Reason.PRIORITY)
     return None
+
+
+class RecentCommits:
+    """The latest commits to a node's disk."""
+
+    def __init__(self) -> None:
+        self.last_at = -inf
+        """When the last one ended."""
+        self._seconds = deque([0.0] * COMMITS, COMMITS)
+        self._sizes = deque([(0, 0)] * COMMITS, COMMITS)  # bytes and entries
+        self._time_share = 0.0  # the share of time spent in commits, as a moving average over `STEADY` seconds
+
+    def note(self, began: float, ended: float, size: int, entries: int) -> None:
+        """Record a commit of so many log entries, which have `size` bytes in total."""
+        seconds = ended - began
+        self._seconds.append(seconds)
+        self._sizes.append((size, entries))
+        self._time_share = self._time_share * exp((self.last_at - ended) / STEADY) + seconds / STEADY
+        self.last_at = ended
+
+    @property
+    def median(self) -> float:
+        """How long a typical commit took, in seconds. Any thread may read this."""
+        return sorted(self._seconds.copy())[COMMITS // 2]
+
+    @property
+    def slowest(self) -> float:
+        """How long the slowest commit took, in seconds."""
+        return max(self._seconds)
+
+    @property
+    def latest(self) -> float:
+        """How long the last commit took, in seconds."""
+        return self._seconds[-1]
+
+    @property
+    def batching(self) -> float:
+        """How many times as long as a follower's these commits may take on an equally fast disk.
+
+        An overloaded leader writes more at once than its followers, and so would its successor. So this is the number
+        of small commits into which a follower might split the largest one. It never splits an entry.
+        """
+        if self._time_share > DISK_BOUND:  # the commits are large because the disk is slow
+            return 1
+        parts = max(min(size / SMALL_COMMIT, entries) for size, entries in self._sizes)
+        return max(parts, 1)
+
+
+class HandoverJudge:
+    """Decides whether the leader hands over (rules 2, 3 and 6). It only knows what it is told, including the time."""
+
+    def __init__(self, commits: RecentCommits) -> None:
+        self._commits = commits
+        self._reason: Reason | None = None  # the reason that the last check has found
+        self._steady_at = inf  # when that reason will have held for long enough
+        self._retry_at = -inf
+
+    def decide(
+        self, now: float, own: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str], gil_wait: float
+    ) -> Choice | None:
+        """Return the transfer to begin now, if any. `others` are the voters that may be chosen, and `better_linked`
+        those that have proved to have faster links. Call this every `CHECK_EVERY` seconds."""
+        may_begin = now >= self._retry_at
+        faster = {address: each for address, each in _candidates(own, others).items() if address in better_linked}
+        if faster and may_begin:
+            return Choice(_fittest(faster), Reason.SLOW_LINKS)
+        choice = choose(own, others)
+        if choice is None:
+            self.forget_reason()
+            return None
+        if choice.reason is not self._reason:
+            self._reason = choice.reason
+            self._steady_at = now if choice.reason is Reason.TIE_BREAKER else now + STEADY
+        if now < self._steady_at or not may_begin:
+            return None
+        if choice.reason is not Reason.SLOW:
+            return choice
+        why = self._why_slow(others[choice.address], gil_wait)
+        return None if why is None else choice._replace(details=why)
+
+    def _why_slow(self, other: Fitness, gil_wait: float) -> str | None:
+        """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
+        commits = self._commits
+        # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
+        if commits.median <= GIL_WAITS * gil_wait:
+            return f"other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
+        if commits.last_at >= self._steady_at and is_clearly_slower(commits.latest / commits.batching, other.delay):
+            return f"its disk takes {commits.median * 1e3:.0f} ms to sync a write"
+        return None
+
+    def forget_reason(self) -> None:
+        """Make the next reason wait for the full `STEADY` seconds."""
+        self._reason = None
+
+    def on_begun(self, now: float) -> None:
+        """Note that a transfer has begun. Unless it succeeds, the next one has to wait."""
+        self.forget_reason()
+        self._retry_at = now + RETRY_AFTER
+
+    def on_handed_over(self) -> None:
+        """Note that a transfer has succeeded."""
+        self._retry_at = -inf
 
 
 class Handover:
@@ -148,37 +268,17 @@ class Handover:
         self._slow_links = slow_links
         self.priority = priority
         self._gil_wait = gil_wait
-        self._commit_times = deque([0.0] * COMMITS, COMMITS)
-        self._last_commit_at = -inf
-        self._disk_share = 0.0  # the share of time spent in commits, as a moving average over `STEADY` seconds
+        self.commits = RecentCommits()
+        self._judge = HandoverJudge(self.commits)
         self._closing = False
         self._check_at = -inf
-        self._retry_at = -inf
-        self._rest_until = -inf
-        self._handovers = 0  # how many recent handovers this node knew of when it last handed over, with its own
-        self._leads = False  # as of the last tick
-        self._losses = 0  # how often this node has recently lost leadership without handing over (rule 5)
-        self._preferred_from = -inf
-        self._committed = 0  # the commit index at the previous check
-        self._pending: tuple[Reason, float] | None = None  # a reason for a transfer, and when it will be steady
+        self._was_leader = False  # at the previous tick
+        self._previous_commit_index = 0  # at the previous check
         self._begun_for: Reason | None = None  # the reason for the transfer in progress; None if it was requested
-
-    def note_commit(self, seconds: float) -> None:
-        """Record how long a commit to this node's disk took."""
-        now = self._state.clock()
-        self._commit_times.append(seconds)
-        self._disk_share = self._disk_share * exp((self._last_commit_at - now) / STEADY) + seconds / STEADY
-        self._last_commit_at = now
-
-    @property
-    def disk_wait(self) -> float:
-        """How long this node's recent commits took, in seconds. Any thread may read this."""
-        return sorted(self._commit_times.copy())[COMMITS // 2]
-
-    @property
-    def slowest_commit(self) -> float:
-        """How long the slowest of this node's recent commits took, in seconds."""
-        return max(self._commit_times)
+        self._rest_until = -inf  # rule 4
+        self._handovers = 0  # the recent handovers in the cluster, up to and including this node's last one
+        self._demoted_until = -inf  # until then, its priority counts as at most 1 (rule 5)
+        self._losses = 0  # how often this node has recently lost leadership without handing over
 
     def decline(self) -> None:
         """Ask not to be chosen any more, because this node is closing. Any thread may call this."""
@@ -190,38 +290,53 @@ class Handover:
         """Do what is due. Call this before `LeadershipTransfer.tick`, which forgets a transfer that has ended."""
         state = self._state
         now = state.clock()
-        if self._transfer.target is None:
+        is_transferring = self._transfer.target is not None
+        if not is_transferring:
             self._begun_for = None
-            if self._leads and not state.is_leader:
+        if not state.is_leader:
+            if is_transferring:
+                self._on_handed_over(now)
+            elif self._was_leader:
                 self._on_lost(now)
-        elif not state.is_leader:
-            self._on_handed_over(now)
-        self._leads = state.is_leader
+        self._was_leader = state.is_leader
         if now >= self._check_at:
-            self._check_at = now + CHECK_EVERY
-            own = self._fitness(now)
-            state.fitness = own
-            if state.is_leader and state.peers and state.committed_in_term and self._transfer.target is None:
-                self._consider(own, now)
-            else:
-                self._pending = None
-            self._committed = state.commit_index
+            self._check(now)
+
+    def _check(self, now: float) -> None:
+        state = self._state
+        self._check_at = now + CHECK_EVERY
+        own = self._fitness(now)
+        state.fitness = own
+        if state.is_leader and state.peers and state.committed_in_term and self._transfer.target is None:
+            self._consider_transfer(own, now)
+        else:
+            self._judge.forget_reason()
+        self._previous_commit_index = state.commit_index
 
     def _on_handed_over(self, now: float) -> None:
+        """Begin a rest, unless the transfer was made for a priority (rule 4)."""
         self._check_at = -inf
-        self._retry_at = -inf
-        if self._begun_for not in _PRIORITIES:
-            known = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
-            before = min(max([self._handovers, *known]), MOST_DOUBLINGS)
-            self._handovers = before + 1
-            self._rest_until = now + REST * 2**before
+        self._judge.on_handed_over()
+        if self._begun_for in _PRIORITIES:
+            return
+        counts = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
+        earlier_handovers = max([self._handovers, *counts])
+        doublings = min(earlier_handovers, MOST_DOUBLINGS)
+        self._handovers = doublings + 1
+        self._rest_until = now + REST * 2**doublings
 
     def _on_lost(self, now: float) -> None:
-        before = self._losses if now < self._preferred_from + FORGET_AFTER else 0
-        seconds = REST * 2 ** min(before - 1, MOST_DOUBLINGS) if before else 0.0
-        self._losses = before + 1
-        self._preferred_from = now + seconds
-        if seconds and self.priority > 1:
+        """Count a loss of leadership. From the second recent one on, lower the priority for a while (rule 5)."""
+        if now >= self._demoted_until + FORGET_AFTER:
+            self._losses = 0
+        self._losses += 1
+        if self._losses == 1:
+            self._demoted_until = now
+            return
+        doublings = min(self._losses - 2, MOST_DOUBLINGS)
+        seconds = REST * 2**doublings
+        self._demoted_until = now + seconds
+        if self.priority > 1:
             logger.warning(
                 "%s: has lost leadership again, so its leader_priority=%d counts as 1 for %.0f s",
                 self._state.own_address, self.priority, seconds,
@@ -231,89 +346,60 @@ class Handover:
         state = self._state
         if now >= self._rest_until + FORGET_AFTER:
             self._handovers = 0
+        is_demoted = now < self._demoted_until
+        is_resting = now < self._rest_until
+        is_behind = state.commit_index - state.last_applied > BACKLOG
         return Fitness(
-            priority=self.priority if now >= self._preferred_from else min(self.priority, 1),
-            delay=self.disk_wait + GIL_WAITS * self._gil_wait(),
-            willing=not self._closing
-            and now >= self._rest_until
-            and state.commit_index - state.last_applied <= BACKLOG,
+            priority=min(self.priority, 1) if is_demoted else self.priority,
+            delay=self.commits.median + GIL_WAITS * self._gil_wait(),
+            willing=not (self._closing or is_resting or is_behind),
             links=sum(peer.connected for peer in state.peers.values()),
             handovers=self._handovers,
         )
 
-    def _consider(self, own: Fitness, now: float) -> None:
-        """Leader: start a transfer if there has been a reason for long enough (rule 3)."""
+    def _consider_transfer(self, own: Fitness, now: float) -> None:
+        """Leader: ask the judge, and begin the transfer that it decides on."""
         better_linked = self._slow_links.check(now)
         others = {
             peer.address: peer.fitness
             for peer in self._state.peers.values()
-            if peer.fitness is not None and self._is_healthy(peer, peer.fitness, own, now)
+            if peer.fitness is not None and self._may_be_chosen(peer, peer.fitness, own, now)
         }
-        if better_linked and self._leave_slow_links(_able(own, others), better_linked, now):
+        choice = self._judge.decide(now, own, others, better_linked, self._gil_wait())
+        if choice is None:
             return
-        if (chosen := choose(own, others)) is None:
-            self._pending = None
-            return
-        address, reason = chosen
-        if self._pending is None or self._pending[0] is not reason:
-            self._pending = reason, now + (0.0 if reason is Reason.TIE_BREAKER else STEADY)
-        steady_at = self._pending[1]
-        if now < max(steady_at, self._retry_at):
-            return
-        why = self._why_slow(others[address], steady_at) if reason is Reason.SLOW else reason.value
-        if why is not None:
-            self._begin(address, reason, why, now)
+        if choice.reason is Reason.SLOW_LINKS:
+            waited = self._slow_links.majority_wait
+            self._begin(choice._replace(details=f"a majority takes {waited:.2f} s to answer"), now)
+            self._transfer.extend(min(TRANSFER_TRIPS * waited, RETRY_AFTER))
+        else:
+            self._begin(choice, now)
 
-    def _leave_slow_links(self, able: Mapping[str, Fitness], better_linked: set[str], now: float) -> bool:
-        """Hand over to one of the voters with faster links, if possible (rule 6). Returns whether it was."""
-        able = {address: each for address, each in able.items() if address in better_linked}
-        if not able or now < self._retry_at:
-            return False
-        waited = self._slow_links.majority_wait
-        why = f"{Reason.SLOW_LINKS.value}: a majority takes {waited:.2f} s to answer"
-        self._begin(_fittest(able), Reason.SLOW_LINKS, why, now)
-        self._transfer.extend(min(TRANSFER_TRIPS * waited, RETRY_AFTER))
-        return True
-
-    def _begin(self, address: str, reason: Reason, why: str, now: float) -> None:
+    def _begin(self, choice: Choice, now: float) -> None:
+        address, reason, details = choice
+        if not self._transfer.begin(address):
+            return
+        self._judge.on_begun(now)
+        self._begun_for = reason
         state = self._state
-        if self._transfer.begin(address):
-            self._pending = None
-            self._begun_for = reason
-            self._retry_at = now + RETRY_AFTER
-            level = logging.INFO if reason in _PRIORITIES else logging.WARNING
-            logger.log(
-                level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
-            )
+        level = logging.INFO if reason in _PRIORITIES else logging.WARNING
+        why = f"{reason.value}: {details}" if details else reason.value
+        logger.log(
+            level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
+        )
 
-    def _why_slow(self, other: Fitness, steady_at: float) -> str | None:
-        """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
-        gil_wait = self._gil_wait()
-        disk_wait = self.disk_wait
-        # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
-        if disk_wait <= GIL_WAITS * gil_wait:
-            return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
-        latest = self._commit_times[-1]
-        if self._disk_share <= DISK_BOUND:
-            store = self._state.store
-            # A follower may write the same entries in several commits, but never splits an entry.
-            parts = min(store.last_commit_bytes / SMALL_COMMIT, store.last_commit_entries)
-            latest /= max(parts, 1)
-        if self._last_commit_at >= steady_at and is_clearly_slower(latest, other.delay):
-            return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.0f} ms to sync a write"
-        return None
-
-    def _is_healthy(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:
-        """Whether a peer may be chosen (rule 1)."""
+    def _may_be_chosen(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:
+        """Whether a peer is fit to lead (rules 1 and 6)."""
         state = self._state
+        leads_as_tie_breaker = own.priority == 0
         return (
             fitness.willing
             and fitness.links >= own.links
             and peer.address in state.members.voters
             and peer.connected
             and peer.heard_at > now - state.options.election_timeout
-            and peer.progress.match_index >= self._committed
+            and peer.progress.match_index >= self._previous_commit_index
             and not peer.disk_full
-            and not (own.priority and self._slow_links.is_late(peer))
+            and (leads_as_tie_breaker or not self._slow_links.is_late(peer))
             and peer.address not in self._digest_comparison.differing
         )

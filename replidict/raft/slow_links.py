@@ -8,10 +8,11 @@ Rules:
 1. An answer is late after `LATE_HEARTBEATS` heartbeats. A *slowdown* begins when the majority is late, and ends when
    it has not been late for `CALM` seconds.
 2. The leader hands over if the slowdown has lasted for `LASTING` seconds, a voter has passed a trial, and the majority
-   is still late. So a single large entry moves nothing: the request for the trial arrives only after it.
-3. The leader asks each voter for a *trial*: to send the other voters as many bytes as the leader has had in
-   flight. The voter passes if a majority answers `FASTER` times as fast as it answers the leader, `REPEATS` times in a
-   row. A trial writes nothing to disk, so the voter's slowest recent commit is added to its time.
+   is still late. A single large entry therefore causes no handover: the request for the trial queues up behind that
+   entry, and by the time it is answered, the majority is no longer late.
+3. The leader asks each voter for a *trial*, in which that voter sends the others as many bytes as the leader has had in
+   flight. The voter passes if a majority answers it `FASTER` times as fast as the leader is answered, `REPEATS` times
+   in a row. A trial writes nothing to disk, so the voter's slowest recent commit is added to its time.
 4. Trials add to the load, so the pause between them doubles while the slowdown lasts.
 5. The leader also times a few messages per second to each member, and logs a member that keeps answering late.
 6. A bad link looks fine once the programs have moved away from it. So the leader remembers a member that has been much
@@ -31,19 +32,26 @@ from replidict.raft.peer import Peer
 from replidict.raft.state import QuorumRounds, RaftState
 
 LATE_HEARTBEATS = 2
-CALM = 1.5  # seconds
+"""An answer is late after this many heartbeat intervals."""
+
+CALM = 1.5
+"""After this many seconds without a late answer, a link counts as fast again."""
 
 LASTING = 2.0
 """For how many seconds answers must be late before the leader hands over, or logs a warning."""
 
 NOTABLE = 1.0
-"""The same for rule 6. It is shorter, because a connection that has stalled is closed before `LASTING` is over."""
+"""For how many seconds a member must be late before the leader remembers that (rule 6). This is shorter than
+`LASTING`, by which time a connection that has stalled is closed."""
 
 FASTER = 4
+"""A link is much faster than another if it is this many times as fast."""
+
 REPEATS = 3
+"""How many rounds a trial has (rule 3)."""
 
 FIRST_PAUSE = 1.0
-"""The seconds before the first trial (rule 4)."""
+"""The seconds between the first trial and the second (rule 4)."""
 
 LONGEST_PAUSE = 60.0
 """The most seconds between two trials (rule 4)."""
@@ -54,11 +62,13 @@ TRIAL_LEVEL = 7
 
 @dataclass
 class _Slowdown:
+    """A time in which the majority keeps answering late (rule 1)."""
+
     term: int
     began_at: float
-    late_at: float = -inf
-    trial_at: float = -inf
-    pause: float = FIRST_PAUSE
+    last_late_at: float = -inf
+    next_trial_at: float = -inf
+    pause: float = FIRST_PAUSE  # after the next trial
     most_in_flight: dict[str, int] = field(default_factory=dict)  # in bytes, by peer
     passed: set[str] = field(default_factory=set)  # the voters that have passed their last trial
 
@@ -82,26 +92,30 @@ class SlowLinks:
 
     def check(self, now: float) -> set[str]:
         """Return the voters that should take over because their links are better. Call this a few times per second."""
-        state = self._state
-        for peer in state.peers.values():
+        for peer in self._state.peers.values():
             self._watch(peer, now)
         self.majority_wait = self._rounds.waited(now)
         if self.majority_wait <= self._late_after:
             return set()
-        slowdown = self._slowdown
-        if slowdown is None or slowdown.term != state.term or now >= slowdown.late_at + CALM:
-            slowdown = _Slowdown(state.term, now)
-            self._slowdown = slowdown
-        slowdown.late_at = now
-        for address, peer in state.peers.items():
-            slowdown.most_in_flight[address] = max(
-                slowdown.most_in_flight.get(address, 1), peer.progress.in_flight_bytes
-            )
-        if now >= slowdown.trial_at:
-            slowdown.trial_at = now + slowdown.pause
+        slowdown = self._note_slowdown(now)
+        if now >= slowdown.next_trial_at:
+            slowdown.next_trial_at = now + slowdown.pause
             slowdown.pause = min(2 * slowdown.pause, LONGEST_PAUSE)
             self._ask_for_trials(slowdown)
         return slowdown.passed if now >= slowdown.began_at + LASTING else set()
+
+    def _note_slowdown(self, now: float) -> _Slowdown:
+        """Record that the majority is late. Returns the slowdown that this continues or begins."""
+        state = self._state
+        slowdown = self._slowdown
+        if slowdown is None or slowdown.term != state.term or now >= slowdown.last_late_at + CALM:
+            slowdown = _Slowdown(state.term, now)
+            self._slowdown = slowdown
+        slowdown.last_late_at = now
+        for address, peer in state.peers.items():
+            most_so_far = slowdown.most_in_flight.get(address, 1)  # a trial sends at least one byte
+            slowdown.most_in_flight[address] = max(most_so_far, peer.progress.in_flight_bytes)
+        return slowdown
 
     def is_late(self, peer: Peer) -> bool:
         """Whether a peer answers late, and much later than another one."""
@@ -113,12 +127,16 @@ class SlowLinks:
     def _watch(self, peer: Peer, now: float) -> None:
         """Have the next message to a peer timed, and report it if it keeps answering late (rules 5 and 6)."""
         trip = peer.round_trip
-        trip.is_wanted = trip.round == inf
+        is_being_timed = trip.round != inf
+        trip.is_wanted = not is_being_timed
         seconds = trip.seconds(now)
-        if seconds is None or seconds <= self._late_after:
-            if now >= trip.late_at + CALM:
-                trip.late_since = None
-            return
+        if seconds is not None and seconds > self._late_after:
+            self._on_late(peer, seconds, now)
+        elif now >= trip.late_at + CALM:
+            trip.late_since = None
+
+    def _on_late(self, peer: Peer, seconds: float, now: float) -> None:
+        trip = peer.round_trip
         trip.late_at = now
         if trip.late_since is None:
             trip.late_since = now
@@ -135,11 +153,14 @@ class SlowLinks:
 
     def _ask_for_trials(self, slowdown: _Slowdown) -> None:
         for peer in self._other_voters():
-            if peer.release is not None and peer.release.level >= TRIAL_LEVEL:
-                in_flight = slowdown.most_in_flight[peer.address]
-                size = min(in_flight, TRIAL_BYTES)
-                within = self.majority_wait / FASTER * size / in_flight
-                self._outbox.ask(peer, TryLinks, partial(self._on_tried, slowdown, peer.address), size, within)
+            if peer.release is None or peer.release.level < TRIAL_LEVEL:
+                continue
+            in_flight = slowdown.most_in_flight[peer.address]
+            size = min(in_flight, TRIAL_BYTES)
+            # A trial that sends only a part of those bytes gets only that part of the time.
+            within = self.majority_wait / FASTER * size / in_flight
+            on_reply = partial(self._on_tried, slowdown, peer.address)
+            self._outbox.ask(peer, TryLinks, on_reply, size, within)
 
     def _on_tried(self, slowdown: _Slowdown, address: str, reply: LinksTried | None) -> None:
         if reply is not None and reply.passed:
@@ -168,28 +189,38 @@ class SlowLinks:
             report(False)
 
     def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
+        """Run rounds until one has failed or `repeats` have passed, and report which it was."""
+
+        def on_round(passed: bool) -> None:
+            if passed and repeats > 1:
+                self._try(request, repeats - 1, report)
+            else:
+                report(passed)
+
+        self._run_round(request, on_round)
+
+    def _run_round(self, request: TryLinks, report: Callable[[bool], None]) -> None:
+        """Send each other voter `request.size` bytes, and report whether a majority answers in time."""
         state = self._state
         deadline = state.clock() + request.within - self._slowest_commit()
         reached = {state.address}
         awaited: set[str] = set()
 
         def on_reply(address: str, reply: MembersReply | None) -> None:
-            if address not in awaited:
+            if address not in awaited:  # the round has already been decided
                 return
             awaited.remove(address)
             if reply is not None and state.clock() <= deadline:
                 reached.add(address)
             if state.members.is_majority(reached):
                 awaited.clear()
-                if repeats > 1:
-                    self._try(request, repeats - 1, report)
-                else:
-                    report(True)
+                report(True)
             elif not awaited:
                 report(False)
 
+        padding = bytes(request.size)
         for peer in self._other_voters():
-            if self._outbox.ask(peer, MembersRequest, partial(on_reply, peer.address), bytes(request.size)):
+            if self._outbox.ask(peer, MembersRequest, partial(on_reply, peer.address), padding):
                 awaited.add(peer.address)
         if not awaited:
             report(False)

@@ -87,12 +87,13 @@ SITUATIONS = [
 
     # Large commits
     Situation("an overloaded leader commits several writes at once", {2: commits(BATCH)}, {}),
+    Situation("now and then, it commits a single write", {2: commits(BATCH, BATCH, Commit(0.012))}, {}),
+    Situation("every other commit is a single write", {2: commits(BATCH, Commit(0.012))}, {}),
     Situation(
-        "now and then, it commits a single write",
-        {2: commits(BATCH, BATCH, Commit(0.012))},
-        {5.75: ("a", DISK)},
+        "small commits stay slow after the overload",
+        {2: commits(BATCH), 7: commits(Commit(0.012))},
+        {8.5: ("a", DISK)},
     ),
-    Situation("every other commit is a single write", {2: commits(BATCH, Commit(0.012))}, {5.75: ("a", DISK)}),
     Situation("its commits are slow even for their size", {2: commits(Commit(0.1, MIB, 4))}, {5.75: ("a", DISK)}),
     Situation("each commit is one large write", {2: commits(Commit(0.012, MIB, 1))}, {5.75: ("a", DISK)}),
     Situation("each commit has many small writes", {2: commits(Commit(0.012, 10_000, 100))}, {5.75: ("a", DISK)}),

@@ -1,14 +1,13 @@
 """When a leader hands over, and to whom. The simulator shows the rest (`tests/simulator/test_handover.py`)."""
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.protocol.peer_messages import Fitness
-from replidict.raft.handover import CHECK_EVERY, Handover, Reason, choose
+from replidict.raft.handover import CHECK_EVERY, GIL_WAITS, Choice, HandoverJudge, Reason, RecentCommits, choose
 from tests.raft.handover_situations import DISK, GIL, LINKS, PRIORITY, REACH, SITUATIONS, TIE_BREAKER, Conditions
 
 MEMBERS = st.lists(
@@ -35,8 +34,8 @@ def test_leadership_comes_to_rest(members):
     ends with a tie-breaker only if all are tie-breakers."""
     led = ["n0"]
     while (chosen := successor(members, led[-1])) is not None:
-        assert chosen[0] not in led
-        led.append(chosen[0])
+        assert chosen.address not in led
+        led.append(chosen.address)
     assert members[led[-1]].priority or not any(each.priority for each in members.values())
 
 
@@ -44,40 +43,31 @@ def test_a_slow_leader_prefers_the_highest_priority_among_the_fast():
     """The tie-breaker is the fastest, and the highest priority is as slow as the leader."""
     pairs = {"leader": (1, 0.3), "tie-breaker": (0, 0.0), "slow": (9, 0.3), "fast": (1, 0.001), "better": (2, 0.002)}
     members = {name: Fitness(*pair, True, 4, 0) for name, pair in pairs.items()}
-    assert successor(members, "leader") == ("better", Reason.SLOW)
+    assert successor(members, "leader") == Choice("better", Reason.SLOW)
 
 
 def play(situation):
     """Return at which seconds the leader begins a transfer, to whom, and why."""
     conditions = Conditions()
     transfers = {}
-    state = Mock(clock=lambda: now)
-    slow_links = Mock(check=lambda now: set(conditions.better_linked), majority_wait=1.0)
-    handover = Handover(state, Mock(), Mock(), slow_links, 1, lambda: conditions.gil_wait)
-    handover._is_healthy = lambda *arguments: True
-    begin = handover._begin
-
-    def note(address, reason, why, now):
-        reasons = DISK, GIL, TIE_BREAKER, PRIORITY, REACH, LINKS
-        transfers[now] = address, next(each for each in reasons if each in why)
-        begin(address, reason, why, now)
-
-    handover._begin = note
+    commits = RecentCommits()
+    judge = HandoverJudge(commits)
     for check in range(int(situation.seconds / CHECK_EVERY)):
         now = check * CHECK_EVERY
         conditions = replace(conditions, **situation.changes.get(now, {}))
         if conditions.commits:
-            commit = conditions.commits[check % len(conditions.commits)]
-            state.store = Mock(last_commit_bytes=commit.size, last_commit_entries=commit.entries)
-            handover.note_commit(commit.seconds)
+            seconds, size, entries = conditions.commits[check % len(conditions.commits)]
+            commits.note(now - seconds, now, size, entries)
+        own = Fitness(conditions.priority, commits.median + GIL_WAITS * conditions.gil_wait, True, 2, 0)
         followers = {"a": conditions.a, "b": conditions.b}
-        state.peers = {
-            address: Mock(address=address, fitness=Fitness(each.priority, each.delay, True, each.links, 0))
-            for address, each in followers.items()
-            if each is not None
+        others = {
+            name: Fitness(each.priority, each.delay, True, each.links, 0) for name, each in followers.items() if each
         }
-        delay = handover.disk_wait + 3 * conditions.gil_wait
-        handover._consider(Fitness(conditions.priority, delay, True, 2, 0), now)
+        if choice := judge.decide(now, own, others, conditions.better_linked, conditions.gil_wait):
+            judge.on_begun(now)
+            why = choice.details or choice.reason.value
+            reasons = DISK, GIL, TIE_BREAKER, PRIORITY, REACH, LINKS
+            transfers[now] = choice.address, next(each for each in reasons if each in why)
     return transfers
 
 

@@ -23,9 +23,9 @@ SLOW_DISK = 300
 
 
 @contextmanager
-def started(priorities=(1, 1, 1), seed=1):
+def started(priorities=(1, 1, 1)):
     """Yield a cluster that has a leader, and its machines."""
-    with new_cluster(seed, len(priorities), Options()) as cluster:
+    with new_cluster(1, len(priorities), Options()) as cluster:
         machines = list(cluster.machines.values())
         for machine, priority in zip(machines, priorities, strict=True):
             machine.leader_priority = priority
@@ -100,8 +100,8 @@ def test_a_short_hiccup_moves_nothing():
 @pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
 def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
     """An overloaded leader writes more at once than its followers, and so would its successor. A single write is
-    equally large on all members. The leader judges by its last commit, so with some seeds it hands over anyway."""
-    with started([1] * 5, seed=2) as (cluster, machines):
+    equally large on all members."""
+    with started([1] * 5) as (cluster, machines):
         first = a_leader(cluster)
         first.slowness = slowness
         for _ in range(12):

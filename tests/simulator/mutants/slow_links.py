@@ -183,7 +183,7 @@ def a_trial_has_the_size_of_the_load() -> Replacements:
 @mutant("slow links 3", scenario=scenarios.the_followers_have_slow_disks)
 def slow_disks_are_no_slow_links() -> Replacements:
     """A leader hands over to a member whose slow disk it has been waiting for."""
-    yield handover.Handover, "slowest_commit", 0.0
+    yield handover.RecentCommits, "slowest", 0.0
 
 
 @mutant("slow links 4", scenario=scenarios.all_links_are_overloaded)
