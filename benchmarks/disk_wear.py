@@ -38,7 +38,7 @@ def whole_day(count: int, size: int, progress: Progress) -> None:
         with ReplicatedDict[str, bytes](directory, timeout=60) as d:
             runner = core_of(d).runner
             assert isinstance(runner, NodeRunner)
-            automatic = runner._automatic
+            automatic = runner.parts.automatic
             automatic.stop()
             for start in range(0, count, 1000):
                 d.update({f"key-{number}": os.urandom(size) for number in range(start, start + 1000)})

@@ -103,7 +103,6 @@ class Archiving(HelperThread):
         self._pending: deque[_Pending] = deque()
         history.keep_after("archive", 0)
         node.observers += (self,)
-        node.archive_lag = self.lag
 
     def _new_worker(self) -> None:
         self._uploader = self._new_uploader()

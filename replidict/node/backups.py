@@ -6,7 +6,6 @@ import datetime as dt
 import errno
 import os
 import random
-import shutil
 import sqlite3
 import tempfile
 import time
@@ -15,10 +14,8 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from threading import get_ident
-
-from typing_extensions import override
+from typing import Protocol
 
 from replidict.archive.files import SnapshotFile
 from replidict.archive.node_files import (
@@ -32,10 +29,10 @@ from replidict.archive.node_files import (
 )
 from replidict.copy.waiting import Waiter, run
 from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
+from replidict.node.environment import Environment
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sync
-from replidict.runtime.threads import HelperThread, clock
 from replidict.storage import schema, snapshot
 from replidict.storage.atomic_files import remove, sync_name
 from replidict.storage.backup import Backup, make_backup, not_made
@@ -77,10 +74,11 @@ node's own."""
 class Backups:
     """Makes the backups of a node. Thread-safe."""
 
-    def __init__(self, node: RaftNode, directory: Path) -> None:
-        """`directory` is the node's directory."""
+    def __init__(self, node: RaftNode, environment: Environment) -> None:
         self._node = node
-        self._directory = directory
+        self._directory = environment.directory
+        self._wall_clock = environment.wall_clock
+        self._free_bytes = environment.free_bytes
         self._readers: list[int] = []  # the thread id of each backup that is reading the node's file
         self._ended: ReplidictError | None = None
 
@@ -131,7 +129,7 @@ class Backups:
 
     def _origin(self) -> schema.Origin:
         identity = self._node.store.member.identity
-        now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+        now = dt.datetime.fromtimestamp(self._wall_clock(), dt.UTC).isoformat(timespec="seconds")
         return schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
 
     @property
@@ -198,7 +196,7 @@ class Backups:
         synced = 0
         if on_own_disk:
             with self.reading(), closing(sqlite3.connect(self._node.store.file.uri, uri=True)) as db:
-                _check_room(directory, used_bytes(db))
+                _check_room(self._free_bytes(directory), used_bytes(db))
 
         def look_up() -> None:
             nonlocal synced
@@ -209,7 +207,7 @@ class Backups:
                 synced = written
                 sync(temporary)
             if on_own_disk:
-                _check_room(directory, 0)
+                _check_room(self._free_bytes(directory), 0)
 
         return look_up
 
@@ -252,8 +250,7 @@ class Backups:
             time.sleep(READERS_PAUSE)
 
 
-def _check_room(directory: Path, needed: int) -> None:
-    free = shutil.disk_usage(directory).free
+def _check_room(free: int, needed: int) -> None:
     if free < needed + ROOM:
         raise OSError(
             errno.ENOSPC,
@@ -282,7 +279,7 @@ def _check_room(directory: Path, needed: int) -> None:
 logger = Logger(__name__)
 
 EVERY = 1800.0  # how old the newest snapshot must be before another is made, in seconds
-# How often the thread checks whether a snapshot is due, in seconds. Random jitter of up to 100% is added, so that the
+# How often a node checks whether a snapshot is due, in seconds. Random jitter of up to 100% is added, so that the
 # nodes of a cluster don't all make their snapshots at once.
 POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
@@ -298,27 +295,42 @@ LONGEST = 6 * 3600.0
 """Rule 5 ends when the last snapshot is this many seconds old."""
 
 
-class Automatic(HelperThread):
-    """The thread that makes a node's snapshots."""
+class SnapshotListener(Protocol):
+    """Connects the automatic snapshots to the local history. Any thread may call it."""
 
-    def __init__(self, backups: Backups, store: Store, directory: Path, retain: int) -> None:
-        """`directory` is the node's directory. If a process was killed while it was making a snapshot, this removes the
-        unfinished file."""
-        super().__init__(self._make_due, "snapshots")
+    def wants_extra(self) -> bool:
+        """Return whether the history needs an extra snapshot (rule 4)."""
+
+    def save_history_instead(self, index: int, most_bytes: float) -> bool:
+        """If the history after this index is complete and has less than `most_bytes`, update it and return True."""
+
+    def on_pruned(self) -> None:
+        """Called after old snapshots were deleted."""
+
+
+class Automatic:
+    """Takes a node's snapshots in the background."""
+
+    def __init__(
+        self, backups: Backups, store: Store, environment: Environment, retain: int, listener: SnapshotListener
+    ) -> None:
+        """If a process was killed while it was making a snapshot, this removes the unfinished file."""
+        directory = environment.directory
         self._backups = backups
+        self._listener = listener
+        self._clock = environment.clock
+        self._wall_clock = environment.wall_clock
+        self._jitter = random.Random(store.member.identity.node_id)
+        self._worker = environment.new_background("snapshots")
         self._home = directory
         self._directory = directory / SNAPSHOTS
         self._retain = retain
         self._ids = node_ids(store.member.identity, store.member.recovered)
+        self._poll_at = inf
         self._not_before = -inf
         self._no_extra_before = -inf
+        self._awaits_data = False  # whether an extra snapshot was asked for before the node had the cluster's data
         self._complained = False
-        self._wakes: SimpleQueue[None] = SimpleQueue()
-        self._wants_extra: Callable[[], bool] = lambda: False
-        self.on_pruned: Callable[[], None] = lambda: None
-        """Called after old snapshots were deleted."""
-        self.save_history_instead: Callable[[int, float], bool] = lambda index, most_bytes: False
-        """Returns whether the history after this index is complete and small enough. If so, it is updated."""
         remove(self._directory / UNFINISHED)
         for file in self._kept():
             # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
@@ -350,22 +362,38 @@ class Automatic(HelperThread):
                         allowed[file.index] = size * HISTORY_SHARE
         return allowed
 
-    @override
-    def start(self) -> None:
-        """Start the thread, unless the node is configured to keep no snapshots."""
+    def begin(self) -> None:
+        """Begin to poll, unless the node is configured to keep no snapshots."""
         if self._retain:
-            super().start()
+            self._plan_poll()
 
-    @override
+    def _plan_poll(self) -> None:
+        self._poll_at = self._clock() + POLL_INTERVAL * (1 + self._jitter.random())
+
+    def step(self) -> float:
+        """Start the jobs that are due, and return the time of the next poll. Only the node's thread may call this."""
+        if self._clock() >= self._poll_at:
+            self._plan_poll()
+            self._worker.put("poll", self._poll)
+        if self._awaits_data and self._backups.has_data:
+            self._awaits_data = False
+            self.ask_for_extra()
+        return self._poll_at
+
     def stop(self) -> None:
-        super().stop()
-        self._wakes.put(None)
+        """Begin no further snapshot."""
+        self._worker.close()
 
-    def ask(self, wanted: Callable[[], bool]) -> None:
-        """Take an extra snapshot as soon as possible, and whenever `wanted` returns True from now on."""
-        self._wants_extra = wanted
-        if self._wakes.empty():
-            self._wakes.put(None)
+    def join(self, timeout: float) -> None:
+        """Wait until no snapshot is being taken, for at most `timeout` seconds."""
+        self._worker.join(timeout)
+
+    def ask_for_extra(self) -> None:
+        """Take an extra snapshot as soon as possible, if the listener still wants one then."""
+        if not self._backups.has_data:
+            self._awaits_data = True
+        elif self._retain:
+            self._worker.put("extra", self._take_wanted_extra)
 
     def take_before_start(self) -> None:
         """Take an extra snapshot in the calling thread. The node's thread must not be running."""
@@ -377,28 +405,30 @@ class Automatic(HelperThread):
         extras = [file for file in self._own if EXTRA in file.name]
         if extras:
             self._own = [file for file in self._own if file not in extras]
-            self._no_extra_before = clock() + POLL_INTERVAL
+            self._no_extra_before = self._clock() + POLL_INTERVAL
             for file in extras:
                 with suppress(OSError):  # it has just been deleted
                     freed += (self._home / file.name).stat().st_size
                 remove(self._home / file.name)
         return freed
 
-    def _make_due(self) -> None:
-        poll_at = clock() + POLL_INTERVAL * (1 + random.random())
-        while True:
-            with suppress(Empty):
-                self._wakes.get(timeout=max(poll_at - clock(), 0.0))
-            if self._stopping.is_set:
-                return
-            if polls := clock() >= poll_at:
-                poll_at = clock() + POLL_INTERVAL * (1 + random.random())
-            if self._backups.files_lost:
-                continue
-            if polls and clock() >= self._not_before and self._backups.has_data and self._due():
-                self._take_or_put_off()
-            elif clock() >= self._no_extra_before and self._wants_extra():
-                self._take(extra=True)
+    def _poll(self) -> None:
+        if self._backups.files_lost or not self._backups.has_data:
+            return
+        if self._clock() >= self._not_before and self._due():
+            self._take_or_put_off()
+        else:
+            self._take_wanted_extra()
+
+    def _take_wanted_extra(self) -> None:
+        if self._backups.files_lost or self._clock() < self._no_extra_before:
+            return
+        if self._listener.wants_extra():
+            self._take(extra=True)
+
+    def _age(self, file: SnapshotFile) -> float:
+        """Return how many seconds ago a snapshot was taken. Raises `OSError`."""
+        return self._wall_clock() - (self._home / file.name).stat().st_mtime
 
     def _kept(self) -> list[SnapshotFile]:
         """Return this node's snapshots, oldest first."""
@@ -413,7 +443,7 @@ class Automatic(HelperThread):
         if not kept:
             return self._backups.revision > 0
         try:
-            age = time.time() - (self._home / kept[-1].name).stat().st_mtime
+            age = self._age(kept[-1])
         except OSError:
             return False
         return self._backups.revision != kept[-1].revision and not 0 <= age < EVERY
@@ -423,9 +453,9 @@ class Automatic(HelperThread):
         regular = [file for file in self._own if EXTRA not in file.name]
         if regular and (most_bytes := self.stand_in_bytes().get(regular[-1].index)):
             with suppress(OSError):  # a snapshot that can't be examined is replaced
-                age = time.time() - (self._home / regular[-1].name).stat().st_mtime
-                if 0 <= age < LONGEST and self.save_history_instead(regular[-1].index, most_bytes):
-                    self._not_before = clock() + EVERY
+                age = self._age(regular[-1])
+                if 0 <= age < LONGEST and self._listener.save_history_instead(regular[-1].index, most_bytes):
+                    self._not_before = self._clock() + EVERY
                     return
         self._take()
 
@@ -436,16 +466,19 @@ class Automatic(HelperThread):
                 self._directory.mkdir(mode=0o700)
                 sync_name(self._directory)
             made = (write or self._backups.write)(unfinished, self._directory)
-            kept = unfinished.replace(self._directory / automatic_name(made.revision, time.time(), extra))
+            now = self._wall_clock()
+            with suppress(OSError):  # then the file system's own time has to do
+                os.utime(unfinished, (now, now))
+            kept = unfinished.replace(self._directory / automatic_name(made.revision, now, extra))
             sync(self._directory)
             found = automatic_snapshots(self._home)
         except (OSError, ReplidictError) as error:
             remove(unfinished)
-            self._no_extra_before = clock() + POLL_INTERVAL
+            self._no_extra_before = self._clock() + POLL_INTERVAL
             if not extra:
                 if getattr(error.__cause__, "errno", None) == errno.ENOSPC and self.drop_extras():
                     return  # the next poll tries again
-                self._not_before = clock() + EVERY
+                self._not_before = self._clock() + EVERY
             if not self._backups.has_stopped and not self._complained:
                 self._complained = True
                 logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
@@ -464,4 +497,4 @@ class Automatic(HelperThread):
             remove(self._home / file.name)
         self._own = self._kept()
         if old:
-            self.on_pruned()
+            self._listener.on_pruned()

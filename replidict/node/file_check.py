@@ -11,18 +11,17 @@ import sqlite3
 from contextlib import closing, suppress
 from functools import partial
 from math import inf
-from pathlib import Path
 
 from replidict.archive.files import SegmentFile, SnapshotFile
 from replidict.archive.node_files import check_file
 from replidict.archive.places import Folder
 from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.node.backups import Backups
+from replidict.node.environment import Environment
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import clock, drop_cached
-from replidict.runtime.threads import OWN_THREADS, Workers
+from replidict.runtime.operating_system import drop_cached
 from replidict.storage.damage import is_damage, is_io_error
 from replidict.storage.database import check_inside, path_of, refusing
 from replidict.storage.lost_files import FilesLostError
@@ -36,20 +35,23 @@ SQLITE_STEPS = 100_000
 class FileCheck:
     """Checks the files of one node."""
 
-    def __init__(self, node: RaftNode, backups: Backups, history: LocalHistory, directory: Path, rate: int) -> None:
+    def __init__(
+        self, node: RaftNode, backups: Backups, history: LocalHistory, environment: Environment, rate: int
+    ) -> None:
         """`rate` is how many bytes of the history to read per second, on average."""
         self._node = node
         self._backups = backups
         self._history = history
-        self._folder = Folder(directory)
+        self._folder = Folder(environment.directory)
+        self._clock = environment.clock
         self._rate = rate
-        self._worker = Workers(f"{OWN_THREADS}check", 1)
+        self._worker = environment.new_background("check")
         self._history_due = -inf
         self._hashes: dict[str, bytes] = {}  # of the intact files; comparing a hash needs no GIL, unlike checking rows
         self._damaged: set[str] = set()
-        node.scrubber.on_pass = self._begin
 
-    def _begin(self) -> None:
+    def begin(self) -> None:
+        """Run the check in the background."""
         self._worker.put("check", self.run)
 
     def stop(self) -> None:
@@ -66,7 +68,7 @@ class FileCheck:
             # A reader delays checkpoints, so the write-ahead log may grow.
             if not self._node.store.file.space.nearly_full:
                 self._check_database()
-            if clock() >= self._history_due:
+            if self._clock() >= self._history_due:
                 self._check_history()
 
     def _check_database(self) -> None:
@@ -99,7 +101,7 @@ class FileCheck:
                 except (OSError, StorageError) as error:
                     self._backups.check_open()
                     self._report(file, error)
-        self._history_due = clock() + size / self._rate
+        self._history_due = self._clock() + size / self._rate
 
     def _check(self, file: SnapshotFile | SegmentFile) -> int:
         """Read a file from the disk, and return its size."""

@@ -26,18 +26,17 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from operator import attrgetter
-from pathlib import Path
 
 from replidict.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
 from replidict.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
 from replidict.archive.places import UNFINISHED, Folder, make_folder
 from replidict.errors import ReplidictError, StorageError
 from replidict.node.backups import Automatic
+from replidict.node.environment import Environment
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.threads import OWN_THREADS, Workers
 from replidict.storage.atomic_files import remove
 from replidict.storage.damage import describe_error
 from replidict.storage.log import ROWS_AT_ONCE
@@ -66,26 +65,31 @@ class LocalHistory:
     """The history in a node's directory. With `snapshot_retain=0`, there is none, and only `entries_after` and
     `keep_after` do anything."""
 
-    def __init__(self, node: RaftNode, directory: Path, automatic: Automatic, options: Options) -> None:
-        """Call this before the node applies or deletes any entry, and `begin` before its thread starts."""
+    def __init__(self, node: RaftNode, automatic: Automatic, environment: Environment, options: Options) -> None:
+        directory = environment.directory
         self._node = node
         self._store = node.store
         self._automatic = automatic
         self._directory = directory
+        self._free_bytes = environment.free_bytes
         self._is_on = options.snapshot_retain > 0
         self._due_entries = min(options.log_retain // 2 + 1, SEGMENT_ENTRIES)
         member = self._store.member
         self._folder = Folder(directory / HISTORY / node_ids(member.identity, member.recovered)[-1])
         self._segments: deque[tuple[SegmentFile, int]] = deque()  # each with its size; any thread may drop some
-        self._writer = Workers(f"{OWN_THREADS}history", 1)
-        self._mark: CommitMark | None = None
+        self._writer = environment.new_background("history")
+        self.mark: CommitMark | None = None
+        """Tells readers of the directory which entries are committed. None if there is no history, or it is stopped."""
         self._written = 0  # the index up to which the history no longer needs the Raft log
         self._wanted = 0  # the entries up to this index are due, however few they are
         self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
         self._has_failed = False  # until a segment was written with room to spare
+
+    def load(self) -> None:
+        """Find the segments. This must be done before the node applies or deletes any entry."""
         if not self._is_on:
-            shutil.rmtree(directory / HISTORY, ignore_errors=True)
-            automatic.drop_extras()
+            shutil.rmtree(self._directory / HISTORY, ignore_errors=True)
+            self._automatic.drop_extras()
             return
         try:
             self._load()
@@ -93,7 +97,6 @@ class LocalHistory:
             self._complain(describe_error(error))
         self._store.kept_after[_KEEPER] = self._written
         self._store.file.space.give_way = self._give_way
-        automatic.on_pruned = self._drop_before_snapshots
 
     def _load(self) -> None:
         store = self._store
@@ -109,8 +112,7 @@ class LocalHistory:
             else:
                 self._segments.append((file, _on_disk((folder.path / file.name).stat().st_size)))
                 self._written = max(self._written, file.last)
-        self._mark = CommitMark(folder.path / COMMITTED)
-        self._node.engine.before_applying = self._mark.note
+        self.mark = CommitMark(folder.path / COMMITTED)
         if store.member.recovered is not None and store.member.recovered.last_index == store.log.last_index:
             # The node is about to delete its log, and to skip revisions. Leaving out the last entry makes that a gap.
             self._write_now(store.log.last_index - 1)
@@ -122,18 +124,17 @@ class LocalHistory:
         if self._is_due():
             self._write_now(self._node.engine.state.last_applied)
         self._advance(max(self._written, self._store.log.start.index))
-        if self._lacks_snapshot():
+        if self.lacks_snapshot():
             self._automatic.take_before_start()
-        self._automatic.save_history_instead = self._save_instead_of_snapshot
         self._store.on_compact = self._write_if_due
-        self._node.after_snapshot = self._continue_after_snapshot
 
     def stop(self) -> None:
         """Stop writing. Called by the node's thread, or in a forked child."""
         self._writer.close()
-        self._node.engine.before_applying = None
-        if self._mark is not None:
-            self._mark.close()
+        mark = self.mark
+        self.mark = None
+        if mark is not None:
+            mark.close()
 
     def join(self, timeout: float) -> None:
         """Wait until no segment is being written, for at most `timeout` seconds."""
@@ -151,7 +152,7 @@ class LocalHistory:
         """Take a snapshot, unless later states can already be restored without this file."""
         index = damaged.last if isinstance(damaged, SegmentFile) else damaged.index + 1
         self._intact_from = max(self._intact_from, index)
-        self._automatic.ask(self._lacks_snapshot)
+        self._automatic.ask_for_extra()
 
     # -- for the uploader ---------------------------------------------------------------------------------------------
 
@@ -193,9 +194,6 @@ class LocalHistory:
         if self._is_due():
             self._writer.put("write", self._write_due)
 
-    def _continue_after_snapshot(self) -> None:
-        self._automatic.ask(self._lacks_snapshot)
-
     def _give_way(self, lacking: int) -> bool:
         """Delete files because the node has `lacking` bytes too few, or is about to if that is negative. Returns
         whether anything was deleted."""
@@ -235,8 +233,8 @@ class LocalHistory:
             while (after := node.call_and_wait(next_start)) is not None:
                 if entries := _gathered(next_entries, after):
                     self._write(entries)
-                if self._lacks_snapshot():
-                    self._automatic.ask(self._lacks_snapshot)
+                if self.lacks_snapshot():
+                    self._automatic.ask_for_extra()
 
     def _write(self, entries: list[Entry]) -> None:
         """Write a segment or, if that fails, leave a gap."""
@@ -244,8 +242,8 @@ class LocalHistory:
             name, content = encode_segment(entries)
             ordinary = self._ordinary_segments()
             if self._drop(ordinary, sum(size for _, size in ordinary) + _on_disk(len(content)) - LIMIT):
-                self._drop_before_snapshots()
-            lacking = MARGIN + len(content) - shutil.disk_usage(self._directory).free
+                self.drop_before_snapshots()
+            lacking = MARGIN + len(content) - self._free_bytes(self._directory)
             if lacking > 0:
                 self._complain("the disk is nearly full")
             if self._drop(ordinary, lacking) >= lacking:
@@ -271,7 +269,7 @@ class LocalHistory:
 
     # -- in any thread -------------------------------------------------------------------------------------------------
 
-    def _lacks_snapshot(self) -> bool:
+    def lacks_snapshot(self) -> bool:
         """Whether no snapshot leads to the end of the history (rule 3), or only by way of too many bytes (rule 4).
         While segments can't be kept, another snapshot would not help."""
         if self._has_failed:
@@ -292,7 +290,7 @@ class LocalHistory:
                 reached = min(reached, file.first - 1)
         return inf if reached > index else size
 
-    def _save_instead_of_snapshot(self, index: int, most_bytes: float) -> bool:
+    def save_instead_of_snapshot(self, index: int, most_bytes: float) -> bool:
         """If an intact history of less than `most_bytes` follows the snapshot at `index`, have the latest entries
         written to a segment, and return True."""
         if self._has_failed or index < self._intact_from or self._bytes_after(index) >= most_bytes:
@@ -330,7 +328,7 @@ class LocalHistory:
                 freed += size
         return freed
 
-    def _drop_before_snapshots(self) -> None:
+    def drop_before_snapshots(self) -> None:
         """Delete the segments before the newest snapshot that none leads to, and the histories of earlier nodes."""
         indexes = self._automatic.indexes
         reached = -inf

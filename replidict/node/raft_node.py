@@ -1,21 +1,20 @@
 """`RaftNode`: a cluster member's copy of the dict.
 
-It has no thread, sockets or clock of its own. Its owner provides them, and calls `step`.
+It has no thread, sockets or clock of its own. Its owner provides them in an `Environment`, and calls `step`.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 from math import inf
-from pathlib import Path
 from threading import get_ident
-from typing import Any, NotRequired, Protocol, TypedDict, Unpack
+from typing import Any, Protocol
 
 from typing_extensions import override
 
+from replidict.archive.stamps import Stamper
 from replidict.copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
 from replidict.copy.leases import do_nothing
 from replidict.copy.loop import LONGEST_PAUSE
@@ -23,27 +22,25 @@ from replidict.copy.reads import Read
 from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
 from replidict.machine import commands as cmd
 from replidict.machine.access.rights import redacted
-from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.size.total import size_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.deadline_history import DeadlineHistory
+from replidict.node.environment import Environment, MemberSettings
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.founder_check import FounderCheck
 from replidict.node.missing_leader import MISREADS_WAITING_FOR, has_lost_directory, why_no_leader
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
-from replidict.options import NO_NETWORK, Options
+from replidict.options import NO_NETWORK
 from replidict.protocol.peer_messages import Archived
-from replidict.raft.discovery.autopilot import NodeIdAt
 from replidict.raft.discovery.founding import Newcomer
 from replidict.raft.discovery.votes import Place
-from replidict.raft.engine import Engine, MakeTransport
+from replidict.raft.engine import Engine
 from replidict.raft.listener import EngineListener
 from replidict.repair.leader import RepairCoordinator
 from replidict.repair.running import LastRepair, MemberFile
 from replidict.runtime.logging_thread import Logger, LogThrottle
-from replidict.runtime.threads import Background
 from replidict.security import named_among
 from replidict.status import Status
 from replidict.storage.directory import InitialState
@@ -59,21 +56,23 @@ REFUSAL_LINES = 10
 """How many refusals are logged per minute for each token."""
 
 
-class EngineArguments(TypedDict):
-    """The arguments of `Engine` that the owner of a node provides."""
+class NodeListener(Protocol):
+    """The parts that work beside a node (see `assembly`). The node never calls them during its own construction."""
 
-    options: Options
-    transport: MakeTransport
-    clock: Callable[[], float]
-    rng: random.Random
-    background: Background
-    snapshot_directory: Path
-    leader_priority: NotRequired[int]
-    voter_count: NotRequired[int | None]
-    voter: NotRequired[bool]
-    zone: NotRequired[str]
-    node_id_at: NotRequired[NodeIdAt | None]
-    wall_clock: NotRequired[Callable[[], float]]
+    def before_applying(self, index: int, term: int) -> None:
+        """Called with the last of the committed entries that are about to be applied."""
+
+    def on_snapshot_installed(self) -> None:
+        """Called when a snapshot has replaced the state and the log."""
+
+    def on_scrubbed(self) -> None:
+        """Called when the scrubber has ended a pass."""
+
+    def after_full_step(self) -> float:
+        """Start the background jobs that are due. Returns the time at which to call this again, at the latest."""
+
+    def archive_lag(self) -> float | None:
+        """Return `Status.archive_lag`. Any thread may call this."""
 
 
 class ApplyObserver(Protocol):
@@ -97,92 +96,98 @@ class RaftNode(DictCopy, EngineListener):
     feature_level: FeatureLevel
 
     def __init__(
-        self,
-        store: Store,
-        *,
-        codec: Codec,
-        wake: Callable[[], None],
-        boot_id: str | None = None,
-        serves_programs: bool = False,
-        memory: int | None = None,
-        **arguments: Unpack[EngineArguments],
+        self, store: Store, settings: MemberSettings, environment: Environment, listener: NodeListener
     ) -> None:
         """Load the state from the store. Raises `StorageError` if that fails. After any exception, the caller must
-        close the store.
-
-        `boot_id` identifies the clock in `arguments` across restarts (see `operating_system.boot_id`).
-        `serves_programs` says whether other processes can attach or connect. `memory` is how many bytes this process
-        may use. Without it, the dict has no default limit.
-        """
+        close the store."""
+        options = settings.options
+        memory = environment.memory
         if memory is not None:
-            arguments["options"] = fitted(arguments["options"], memory, store.member.identity.address)
+            options = fitted(options, memory, store.member.identity.address)
             store.log.most_memory = min(store.log.most_memory, int(memory * LOG_SHARE))
         self.store = store
-        options = arguments["options"]
-        machine = StateMachine(codec, options.history_entries)
+        self._settings = settings
+        self._listener = listener
+        self._background = environment.new_background("snapshot")
+        machine = StateMachine(settings.codec, options.history_entries)
         store.load_into(machine)
         store.finish_opening()
-        self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
-        self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
-        self.feature_level = FeatureLevel(self.engine, self._last_run, serves_programs)
-        super().__init__(machine, self.engine, self.feature_level, options, wake)
-        self.wall_clock = arguments.get("wall_clock", self.wall_clock)
+        self.engine = Engine(
+            listener=self,
+            store=store,
+            machine=machine,
+            transport=environment.transport,
+            options=options,
+            clock=environment.clock,
+            rng=environment.rng,
+            background=self._background,
+            snapshot_directory=environment.directory,
+            stamp=Stamper(store, self._cluster_time, environment.wall_clock),
+            before_applying=listener.before_applying,
+            leader_priority=settings.leader_priority,
+            voter_count=settings.voter_count,
+            voter=settings.voter,
+            zone=settings.zone,
+            node_id_at=environment.node_id_at,
+            wall_clock=environment.wall_clock,
+        )
+        self._last_run = LastRun(store, environment.directory, environment.boot_id, environment.clock)
+        self.feature_level = FeatureLevel(self.engine, self._last_run, settings.serves_programs)
+        super().__init__(machine, self.engine, self.feature_level, options, environment.wake)
+        self.wall_clock = environment.wall_clock
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
         self._limit_keeper = LimitKeeper(self.engine, machine, self.feature_level, self.history, self.proposals, memory)
-        directory = arguments["snapshot_directory"]
-        bytes_per_second = options.scrub_bytes_per_second
-        self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
-        self.shrinker = Shrinker(store, self.engine.clock)
+        self.scrubber = Scrubber(
+            store, machine, environment.directory, options.scrub_bytes_per_second, environment.clock
+        )
+        self.shrinker = Shrinker(store, environment.clock)
+        self.deadline_history = DeadlineHistory(machine.applied_index)
+        self.last_repair = LastRepair(self.engine)
+        self.repair_coordinator = RepairCoordinator(
+            self.engine, environment.node_id_at, lambda: self.origin, self.feature_level.too_old
+        )
+        self._member_file = None if environment.node_id_at is None else MemberFile(self.engine)
+        self.founder_check = None if environment.status_at is None else FounderCheck(self.engine, environment.status_at)
+        self.newcomer = self._new_newcomer()
+        """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
+
+        self.observers: tuple[ApplyObserver, ...] = ()
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
-        self.deadline_history = DeadlineHistory(machine.applied_index)
-        self.observers: tuple[ApplyObserver, ...] = ()
-        self.after_snapshot: Callable[[], None] = lambda: None
-        """Called when a snapshot has replaced the state and the log."""
-        self._background = arguments["background"]
-        self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
-        self._timers_due = -inf
-        self._full_step_due = -inf
-        self._calls_seen = 0
-        self._refusals = LogThrottle(self.engine.address)
-        self._discovers = bool(arguments.get("voter_count"))
         self.loaded_at: int | None = None
-        """None while this is a new member that doesn't have the cluster's data yet. Then the index at which it got it,
-        or 0 if it had it when it was opened. A copy that is merely out of date is loaded: it may be the last one."""
+        """The index at which this node got the cluster's data, or 0 if it had the data when it was opened. None for a
+        new member that is still waiting for it. An outdated copy counts as loaded, because it may be the last one."""
         self.confirmed_at: int | None = None
         """The index from which this copy includes every write from before it was opened, or None if that is unknown."""
-        self._has_asked_leader = False
-        self.on_enter: Callable[[str], None] = lambda cluster_id: None
-        """Called when the node becomes a member, before it connects to the others."""
         self.other_cluster: dict[str, float] = {}
         """The addresses at which `discover=` has found a second cluster, each with the time until which it is reported.
         Other threads read this dict, so it is replaced, never changed."""
         self.archived: dict[str, tuple[float, Archived]] = {}
         """What each member has last said about the archive, and when (see `node.archiving`)."""
-        self.archive_lag: Callable[[], float | None] = lambda: None
-        self.last_repair = LastRepair(self.engine)
-        self.repair_coordinator = RepairCoordinator(
-            self.engine, arguments.get("node_id_at"), lambda: self.origin, self.feature_level.too_old
+        self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
+        self._timers_due = -inf  # when the first of the timers that `_do_upkeep` collects is due
+        self._full_step_due = -inf  # the same, including the timers of the transport, the leases and the reads
+        self._calls_seen = 0
+        self._has_asked_leader = False
+        self._refusals = LogThrottle(self.engine.address)
+
+    def _cluster_time(self) -> int:
+        return self.cluster_clock.now()
+
+    def _new_newcomer(self) -> Newcomer | None:
+        store = self.store
+        if store.member.promises is None:
+            return None
+        return Newcomer(
+            store.member.identity,
+            store.member.promises,
+            voter=self._settings.voter,
+            voter_count=self._settings.voter_count or 1,
+            save=store.member.save_promises,
+            enter=self._enter,
+            new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
+            place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
         )
-        self.member_file: MemberFile | None = None
-        """Set by the owner of a node that can have other members."""
-        self.founder_check: FounderCheck | None = None
-        """Set by the owner of a node that has a network."""
-        self.given_peers: Sequence[str] = ()
-        """The addresses of `peers=`, and this node's own. They only serve to explain errors."""
-        self.newcomer: Newcomer | None = None
-        """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
-        if store.member.promises is not None:
-            self.newcomer = Newcomer(
-                store.member.identity,
-                store.member.promises,
-                voter=arguments.get("voter", True),
-                voter_count=arguments.get("voter_count") or 1,
-                save=store.member.save_promises,
-                enter=self._enter,
-                new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
-                place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
-            )
 
     def note_limits(self) -> None:
         """Record this node's limits for a command that starts it later."""
@@ -197,7 +202,7 @@ class RaftNode(DictCopy, EngineListener):
         if known != own:
             raise StorageError(f"{own} has joined a cluster that spells its address {known}: open it again to use that")
         self._last_run.note_cluster(beginning.cluster_id)
-        self.on_enter(beginning.cluster_id)
+        self.engine.transport.enter(beginning.cluster_id)
         self.engine.enter()
         self.newcomer = None
         logger.info("%s: is a member of the cluster %s", own, beginning.cluster_id)
@@ -235,7 +240,7 @@ class RaftNode(DictCopy, EngineListener):
         super().on_snapshot_installed()
         for observer in self.observers:
             observer.on_snapshot_installed()
-        self.after_snapshot()
+        self._listener.on_snapshot_installed()
 
     @override
     def before_sending(self) -> None:
@@ -364,8 +369,8 @@ class RaftNode(DictCopy, EngineListener):
             self.show_when_confirmed(self.confirmed_at is not None)
 
     def _update_member_file(self) -> None:
-        if self.member_file is not None:
-            self.member_file.update(self.origin)
+        if self._member_file is not None:
+            self._member_file.update(self.origin)
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
@@ -384,7 +389,7 @@ class RaftNode(DictCopy, EngineListener):
             return newcomer.waiting_for
         if self.failure is not None or self.read_only is not None:
             return None
-        return why_no_leader(self.engine, self.founder_check, self.given_peers)
+        return why_no_leader(self.engine, self.founder_check, self._settings.given_peers)
 
     def status_for(self, release: Release, status: Status) -> Status:
         """Return a status of this node as a command or program of that release understands it."""
@@ -396,7 +401,8 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def lacks_data(self) -> bool:
         """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
-        return self.loaded_at is None and (self._discovers or self.store.member.joined_at > 0)
+        discovers = bool(self._settings.voter_count)
+        return self.loaded_at is None and (discovers or self.store.joined_at > 0)
 
     @property
     @override
@@ -504,12 +510,15 @@ class RaftNode(DictCopy, EngineListener):
         self._update_member_file()
         if self.last_repair.is_loading:
             self.last_repair.follow(self.loaded_at is not None)
-        self.scrubber.step()
+        if self.scrubber.step():
+            self._listener.on_scrubbed()
         self.shrinker.step()
         self._refusals.tick(engine.clock())
         if self.machine.key_runs.advance(self.machine.next_position):
             engine.needs_full_step = True
+        jobs_due = self._listener.after_full_step()
         self._timers_due = min(
+            jobs_due,
             engine.timers_due(),
             self.cluster_clock.next_deadline(),
             self.reads.next_deadline(),
@@ -700,7 +709,7 @@ class RaftNode(DictCopy, EngineListener):
             waiting_for=self.waiting_for,
             repaired_at=self.last_repair.at,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
-            archive_lag=self.archive_lag(),
+            archive_lag=self._listener.archive_lag(),
             other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),
         )
         return self._with_faults(status)

@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
@@ -40,7 +39,7 @@ from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
 from replidict.raft.listener import EngineListener
-from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
+from replidict.raft.outbox import Outbox, ReplicatedLog, Stamping, TransportInterface
 from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
@@ -80,14 +79,18 @@ class Engine:
         rng: random.Random,
         background: Background,
         snapshot_directory: Path,
-        leader_priority: int = 1,
-        voter_count: int | None = None,
-        voter: bool = True,
-        zone: str = "",
-        node_id_at: NodeIdAt | None = None,
-        wall_clock: Callable[[], float] = time.time,
+        stamp: Stamping,
+        before_applying: Callable[[int, int], None],
+        leader_priority: int,
+        voter_count: int | None,
+        voter: bool,
+        zone: str,
+        node_id_at: NodeIdAt | None,
+        wall_clock: Callable[[], float],
     ) -> None:
-        """`machine` must already contain the state from `store`. The last five arguments are those of `Autopilot`."""
+        """`machine` must already contain the state from `store`. `before_applying` is called with the index and the
+        term of the last of the entries that are about to be applied. The last five arguments are those of `Autopilot`.
+        """
         state = RaftState(store, options, clock, rng, snapshot_directory, listener)
         self.state = state
         self.machine = machine
@@ -102,8 +105,7 @@ class Engine:
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
-        self.before_applying: Callable[[int, int], None] | None = None
-        """Called with the index and the term of the last of the entries that are about to be applied."""
+        self._before_applying = before_applying
         self.refused_by: str | None = None
         """The address of a member that has refused this founder, because it knows an earlier node at its address."""
         self.poller = make_poller()
@@ -113,7 +115,7 @@ class Engine:
         self.transport.setOnNodeDisconnectedCallback(self.on_disconnected)
         outbox = Outbox(state, self.transport)
         self.outbox = outbox
-        log = ReplicatedLog(state, self.transport)
+        log = ReplicatedLog(state, self.transport, stamp)
         self.replicated_log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
         self.keep_alive = KeepAlive(state, outbox, self.elections)
@@ -267,8 +269,7 @@ class Engine:
         if index >= last:
             return
         entries = state.log.entries_from(index + 1, APPLY_BYTES, last)
-        if self.before_applying is not None:
-            self.before_applying(entries[-1].index, entries[-1].term)
+        self._before_applying(entries[-1].index, entries[-1].term)
         for entry in entries:
             outcome = machine.apply(entry.index, entry.command)
             index = entry.index

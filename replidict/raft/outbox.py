@@ -45,6 +45,9 @@ class TransportInterface(Protocol):
     def dropNode(self, node: Node) -> None:
         """Close the connection to a node, and refuse new ones."""
 
+    def enter(self, cluster_id: str) -> None:
+        """Accept the nodes of this cluster, because this node has become a member."""
+
     def leave(self) -> None:
         """Close the connections to all nodes, and make no new ones. Clients are still served."""
 
@@ -190,14 +193,17 @@ class Outbox:
 #    nodes has lost data.
 
 
+Stamping = Callable[[bytes, int], bytes]
+"""Takes a command and the leader's term, and returns the command to append (see `archive.stamps`)."""
+
+
 class ReplicatedLog:
     """Modifies the log, and updates the configurations and the peers to match."""
 
-    def __init__(self, state: RaftState, network: TransportInterface) -> None:
+    def __init__(self, state: RaftState, network: TransportInterface, stamp: Stamping) -> None:
         self._state = state
         self._network = network
-        self.stamp: Callable[[bytes, int], bytes] | None = None
-        """Takes a command and the term, and returns the command to append (see `archive.stamps`)."""
+        self._stamp = stamp
 
     def append(self, command: bytes) -> None:
         """Append a command as an entry of the current term. Only the leader may call this."""
@@ -205,8 +211,7 @@ class ReplicatedLog:
         assert state.role is LEADER
         if command[1:2] == cmd.TIMED:
             state.listener.before_timed_entry()
-        if self.stamp is not None:
-            command = self.stamp(command, state.term)
+        command = self._stamp(command, state.term)
         self.extend([Entry(state.log.last_index + 1, state.term, command)])
 
     def extend(self, entries: list[Entry]) -> None:

@@ -440,11 +440,14 @@ class Background(Protocol):
     def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
         """Queue a function call."""
 
+    def put(self, key: Hashable, work: Callable[[], object]) -> bool:
+        """Queue a job that must not raise, unless one with this key is waiting. Returns False if it is refused."""
+
     def close(self) -> None:
         """Stop starting new jobs."""
 
-    def join(self) -> None:
-        """Wait until the current job has finished."""
+    def join(self, timeout: float | None = None) -> None:
+        """Wait until the current job has finished, for at most `timeout` seconds."""
 
 
 NO_THREAD = "this node can't start another thread: try again"

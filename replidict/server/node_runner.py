@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import sqlite3
 import time
 import uuid
@@ -25,20 +26,16 @@ from typing_extensions import override
 
 from replidict.archive.node_files import note_archive
 from replidict.archive.parts import restore_advice
-from replidict.archive.stamps import Stamper
 from replidict.archive.upload import Uploader
 from replidict.archive.urls import place_at
 from replidict.client import Client
-from replidict.copy.dict_copy import STUCK_POLL
+from replidict.copy.dict_copy import STUCK_POLL, DictCopy
 from replidict.copy.runner import ThreadRunner, open_runners
 from replidict.errors import ClosedError, DamagedStorageError, ReplidictError, SecurityError, StorageError, removed
 from replidict.machine.codec import Codec
 from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
-from replidict.node.archiving import Archiving
-from replidict.node.backups import Automatic, Backups
-from replidict.node.file_check import FileCheck
-from replidict.node.founder_check import FounderCheck
-from replidict.node.local_history import LocalHistory
+from replidict.node.assembly import NodeParts
+from replidict.node.environment import Environment, MemberSettings
 from replidict.node.raft_node import RaftNode
 from replidict.node.upload_origin import NodeOrigin
 from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
@@ -49,7 +46,6 @@ from replidict.protocol.transport import Node as NodeName
 from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
-from replidict.repair.running import MemberFile
 from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
 from replidict.runtime.logging_thread import Logger
@@ -169,9 +165,6 @@ class NodeRunner(ThreadRunner):
                 source = listed.copy
             load = partial(self._load_node, settings, security, join, codec, shared)
             cleanup.push(_load_or_repair(load, Repairer(directory, settings, security, repair_source or source)))
-            self.file_check = FileCheck(
-                self.node, self.backups, self.history, self.path, options.scrub_bytes_per_second
-            )
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
             self._codec = codec
@@ -183,7 +176,6 @@ class NodeRunner(ThreadRunner):
             if isinstance(transport, TcpTransport):
                 clients = transport.clients
                 transport.on_process = self._connected.add
-                self.node.on_enter = transport.enter
                 transport.verifier_of = self.node.verifier_of
                 read_index = self.node.engine.read_index
                 gate = transport.token_gate
@@ -191,19 +183,14 @@ class NodeRunner(ThreadRunner):
                 gate.places = CONNECTED_MAX
                 gate.identity = partial(cluster_identity, self.node)
                 self._serve(clients)
-            self._helpers.append(self._automatic)
-            self._archiving = None
-            guard = None
+            if self.parts.archiving is not None:
+                self._helpers.append(self.parts.archiving)
             if settings.archive is not None:
                 note_archive(directory.path, settings.archive)
-                advice = restore_advice(settings.archive, directory.path, settings.address)
-                new_uploader = partial(self._new_uploader, settings.archive, advice)
-                self._archiving = Archiving(self.node, self.history, new_uploader)
-                self._helpers.append(self._archiving)
-                guard = FoundingGuard(place_at(settings.archive), advice)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, self.node.store.member.recovered)
                 if source is not None:
+                    guard = _founding_guard(directory, settings)
                     discovery = Discovery(self.node, security, source, settings.voter, settings.voter_count, guard)
                     self._helpers.append(discovery)
                 if security.tls is not None:
@@ -257,45 +244,49 @@ class NodeRunner(ThreadRunner):
             serves_programs = security is not None or shared
             log_retain = options.log_retain if serves_programs else 0
             store = self._open_store(settings, security, join, log_retain, cleanup)
-            network = NoTransport if security is None else _network(store, settings, security, cleanup)
-            self.node = RaftNode(
-                store,
-                codec=codec,
-                options=options,
-                transport=network,
-                clock=clock,
-                rng=random.Random(),
-                background=Workers(f"{OWN_THREADS}snapshot", 1),
-                snapshot_directory=directory.path,
-                leader_priority=settings.leader_priority,
-                voter_count=None if settings.discover is None else settings.voter_count,
-                voter=settings.voter or settings.discover is None,
-                zone=settings.zone or "",
-                node_id_at=None if security is None else partial(_node_id_at, security),
-                wake=self._wake,
-                boot_id=boot_id(),
-                memory=memory_limit(),
-                serves_programs=serves_programs,
-            )
-            self.copy = self.node
             self.address = store.member.identity.address
             self.path = directory.path
+            self.parts = NodeParts(
+                store,
+                _member_settings(settings, codec, serves_programs),
+                self._environment(store, settings, security, cleanup),
+                new_uploader=None if settings.archive is None else partial(self._new_uploader, settings),
+            )
+            cleanup.callback(self.parts.stop)
+            self.node = self.parts.node
+            self.copy = self.parts.node
+            self.backups = self.parts.backups
             self._check_founders(settings.founders)
             if self.address == NO_NETWORK and not settings.provisional:
                 self.node.note_limits()
-            self.node.engine.replicated_log.stamp = Stamper(store, self.node.cluster_clock.now, time.time)
-            self.backups = Backups(self.node, self.directory.path)
-            self._automatic = Automatic(self.backups, store, self.directory.path, options.snapshot_retain)
-            self.history = LocalHistory(self.node, self.directory.path, self._automatic, options)
-            cleanup.callback(self.history.stop)
-            if security is not None:
-                self.node.member_file = MemberFile(self.node.engine)
-                self._status_calls = StatusCalls(security, Timeouts.of(options).handshake)
-                self.node.founder_check = FounderCheck(self.node.engine, self._status_calls.begin)
-                self.node.given_peers = settings.founders
-            self.node.recover()
-            self.history.begin()
+            self.parts.recover()
             return cleanup.pop_all()
+
+    def _environment(
+        self, store: Store, settings: NodeSettings, security: Security | None, cleanup: ExitStack
+    ) -> Environment:
+        """Return the real clocks, threads and network."""
+        without_network = Environment(
+            directory=self.directory.path,
+            clock=clock,
+            wall_clock=DictCopy.wall_clock,
+            rng=random.Random(),
+            transport=NoTransport,
+            new_background=lambda name: Workers(f"{OWN_THREADS}{name}", 1),
+            wake=self._wake,
+            free_bytes=lambda directory: shutil.disk_usage(directory).free,
+            boot_id=boot_id(),
+            memory=memory_limit(),
+        )
+        if security is None:
+            return without_network
+        self._status_calls = StatusCalls(security, Timeouts.of(settings.options).handshake)
+        return replace(
+            without_network,
+            transport=_network(store, settings, security, cleanup),
+            node_id_at=partial(_node_id_at, security),
+            status_at=self._status_calls.begin,
+        )
 
     def _open_store(
         self,
@@ -388,16 +379,18 @@ class NodeRunner(ThreadRunner):
         if self._attached is not None:
             self._attached.await_ended_leases(seconds)
 
-    def _new_uploader(self, archive: str, advice: str) -> Uploader:
-        origin = NodeOrigin(self.node, self.history, self.backups, self.path, advice)
-        return Uploader(place_at(archive), origin, self.node.engine.state.options)
+    def _new_uploader(self, settings: NodeSettings, parts: NodeParts) -> Uploader:
+        assert settings.archive is not None
+        advice = restore_advice(settings.archive, self.path, settings.address)
+        origin = NodeOrigin(parts.node, parts.history, parts.backups, self.path, advice)
+        return Uploader(place_at(settings.archive), origin, parts.node.engine.state.options)
 
     @override
     def _hand_over(self) -> None:
         """Upload the last changes. With `discover`, keep running until leadership and this node's vote have moved, if
         they can."""
-        if self._archiving is not None:
-            self._archiving.finish()
+        if self.parts.archiving is not None:
+            self.parts.archiving.finish()
         node = self.node
         deadline = clock() + HAND_OVER_WITHIN
         if node.engine.state.members.autopilot is None:
@@ -424,12 +417,9 @@ class NodeRunner(ThreadRunner):
     def _after_stop(self, has_stopped: bool) -> None:
         if not has_stopped:
             return
-        # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
-        self._automatic.join(self._stuck_after)
-        self.history.join(self._stuck_after)
-        self.file_check.join(self._stuck_after)
+        self.parts.join(self._stuck_after)
         for part in (*self._helpers, *self._request_handlers, self._attached, self._connected, self._status_calls):
-            if part is not None and part is not self._automatic:
+            if part is not None:
                 part.join()
 
     def _leave_behind(self, stuck: watchdog.Stuck) -> None:
@@ -483,8 +473,7 @@ class NodeRunner(ThreadRunner):
         for handler in self._request_handlers:
             handler.close()
         self.backups.end(error)
-        self.history.stop()
-        self.file_check.stop()
+        self.parts.stop()
 
     @override
     def _release(self) -> None:
@@ -505,9 +494,30 @@ class NodeRunner(ThreadRunner):
                 "can use it, too"
             )
         )
-        self.history.stop()
-        self.file_check.stop()
+        self.parts.stop()
         _of_parents.append(self.node)
+
+
+def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool) -> MemberSettings:
+    discovers = settings.discover is not None
+    return MemberSettings(
+        options=settings.options,
+        codec=codec,
+        serves_programs=serves_programs,
+        given_peers=settings.founders,
+        leader_priority=settings.leader_priority,
+        voter_count=settings.voter_count if discovers else None,
+        voter=settings.voter or not discovers,
+        zone=settings.zone or "",
+    )
+
+
+def _founding_guard(directory: Directory, settings: NodeSettings) -> FoundingGuard | None:
+    """Return what keeps a node with `archive=` from founding an empty cluster beside its archive."""
+    if settings.archive is None:
+        return None
+    advice = restore_advice(settings.archive, directory.path, settings.address)
+    return FoundingGuard(place_at(settings.archive), advice)
 
 
 def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitStack:
@@ -705,7 +715,6 @@ def _found(directory: Directory, settings: NodeSettings) -> InitialState:
             f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
             "give join= again, or, to found a cluster instead, an empty directory"
         )
-    if settings.archive is not None and len(settings.founders) == 1:
-        advice = restore_advice(settings.archive, directory.path, settings.address)
-        FoundingGuard(place_at(settings.archive), advice).check(directory.path, settings.timeout)
+    if len(settings.founders) == 1 and (guard := _founding_guard(directory, settings)) is not None:
+        guard.check(directory.path, settings.timeout)
     return founded_by(settings.founders)

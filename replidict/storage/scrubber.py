@@ -110,8 +110,6 @@ class Scrubber:
             self._sessions,
             self._system_rows,
         )
-        self.on_pass: Callable[[], None] = lambda: None
-        """Called at the end of each pass."""
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
         self._began = clock()
@@ -141,14 +139,15 @@ class Scrubber:
         if self._db is not None:
             self._db.close()
 
-    def step(self) -> None:
-        """Read a piece if one is due. Raises `StorageError` if a row is damaged."""
+    def step(self) -> bool:
+        """Read a piece if one is due. Returns whether that has ended a pass. Raises `StorageError` if a row is
+        damaged."""
         now = self._clock()
         if now < self._due:
-            return
+            return False
         if self._store.table.leftover:  # each piece would have to skip these rows
             self._due = now + PASS_INTERVAL / 10
-            return
+            return False
         if self._db is None:
             self._store.file.check_files()  # don't open another file that has taken its place
         if self._part == 0 and self._file_steps is None:
@@ -168,7 +167,7 @@ class Scrubber:
             self.passes = self.passes + 1
             self.ended = now
             self._due = max(self._due, self._began + PASS_INTERVAL)
-            self.on_pass()
+        return over
 
     def _piece(self) -> bool:
         """Read a piece. Returns whether it was the last one of a pass."""

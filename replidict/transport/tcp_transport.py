@@ -633,6 +633,9 @@ class NoTransport(Transport):
         """Return False: there are no peers."""
         return False
 
+    def enter(self, cluster_id: str) -> None:
+        """Do nothing: there are no peers."""
+
     def leave(self) -> None:
         """Do nothing: there are no peers."""
 

@@ -122,7 +122,7 @@ def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
             model = model or Model(d, 1)
             model.write(d, 25)
             if round_ == 1:
-                runner_of(d)._automatic._take()
+                runner_of(d).parts.automatic._take()
     assert segments(path)
     model.check(path)
 
@@ -167,7 +167,7 @@ def test_the_first_write_of_a_new_cluster_has_a_time(tmp_path, monkeypatch):
 
 def write_at(d, *writes):
     """Write each value at so many seconds after noon, by the leader's clock."""
-    stamper = runner_of(d).node.engine.replicated_log.stamp
+    stamper = runner_of(d).node.engine.replicated_log._stamp
     for seconds, value in writes:
         stamper._wall_clock = lambda seconds=seconds: NOON.timestamp() + seconds
         d["k"] = value
@@ -212,9 +212,9 @@ def path(tmp_path):
         for number in range(1, 61):
             d["k"] = number
             if number == 40:
-                runner_of(d)._automatic._take()
+                runner_of(d).parts.automatic._take()
             if number % 10 == 0:
-                history = runner_of(d).history
+                history = runner_of(d).parts.history
                 history._writer.submit(history._write_due).result()
     return tmp_path / "d"
 

@@ -221,7 +221,7 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
             count(old, 100)
         with ReplicatedDict(tmp_path / "new", address=second, join=first, **how) as new:
             wait_until(lambda: all(member.voter for member in old.members()), "the new member votes")
-            assert runner_of(new).history.entries_after(5) is None
+            assert runner_of(new).parts.history.entries_after(5) is None
             old.transfer_leadership(second)
             wait_until(
                 lambda: has_every_revision(archive, old["n"]) and len(files_in(archive)) > 2, "the gap is filled"

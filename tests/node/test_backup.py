@@ -6,6 +6,7 @@ import datetime as dt
 import gc
 import itertools
 import logging
+import math
 import os
 import re
 import shutil
@@ -450,23 +451,23 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["k"] = 2
         (path,) = kept(tmp_path / "d")
-        assert not runner_of(d)._automatic._due()
+        assert not runner_of(d).parts.automatic._due()
         written = path.stat().st_mtime
         os.utime(path, (written - 1801, written - 1801))
-        assert runner_of(d)._automatic._due()
+        assert runner_of(d).parts.automatic._due()
         os.utime(path, (written + 10_000, written + 10_000))
-        assert runner_of(d)._automatic._due(), "a clock that was set back is no reason to take none for hours"
+        assert runner_of(d).parts.automatic._due(), "a clock that was set back is no reason to take none for hours"
 
 
 @pytest.mark.usefixtures("often")
 def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
-    """With `snapshot_retain=0`, no thread takes snapshots, and the existing ones are kept."""
+    """With `snapshot_retain=0`, the node never looks whether a snapshot is due, and the existing ones are kept."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         write_until_kept(d, tmp_path / "d")
     before = kept(tmp_path / "d")
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as d:
         d["more"] = 1
-        assert not [each for each in threading.enumerate() if each.name == "replidict snapshots"]
+        assert runner_of(d).node.call_and_wait(runner_of(d).parts.automatic.step) == math.inf
     assert kept(tmp_path / "d") == before
 
 
@@ -491,7 +492,7 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 
             def tried_again() -> bool:
                 d["k"] = len(tried)
-                tried.add(runner_of(d)._automatic._not_before)
+                tried.add(runner_of(d).parts.automatic._not_before)
                 return len(tried) > 4
 
             wait_until(tried_again, "it has tried a few times")
@@ -506,7 +507,6 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
     """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     host = runner_of(d)
-    thread = runner_of(d)._automatic
     cycle: list[Any] = [d]
     cycle.append(cycle)
     arrived = threading.Event()
@@ -527,13 +527,12 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
             assert arrived.wait(30)
             del d, cycle
             go_on.set()
-            ended = thread.join(30)
             wait_until(lambda: host.node.failure is not None, "it is closed")
             host.close()
     finally:
         gc.enable()
     assert [each.category for each in caught] == [ResourceWarning]
-    assert ended
+    wait_until(lambda: host.parts.automatic._worker.is_unused, "the thread has ended")
     assert left_in(tmp_path / "d" / "snapshots") == []
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as again:
         assert len(again) == 100

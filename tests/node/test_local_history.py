@@ -51,7 +51,7 @@ def has(path, revision):
 def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
     """The Raft log keeps what no segment has yet, and the next start writes it."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d, monkeypatch.context() as patch:
-        patch.setattr(runner_of(d).history, "_write_due", lambda: None)
+        patch.setattr(runner_of(d).parts.history, "_write_due", lambda: None)
         count_to(d, 50)
         with standing_still(d):
             subprocess.run(["cp", "-r", tmp_path / "d", tmp_path / "crashed"], check=True)
@@ -68,7 +68,7 @@ def test_the_history_is_limited(tmp_path, monkeypatch):
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         for last in range(10, 410, 10):
             count_to(d, last, bytes(1000))
-            wait_until(lambda: not runner_of(d).history._lacks_snapshot(), "a snapshot is taken")
+            wait_until(lambda: not runner_of(d).parts.history.lacks_snapshot(), "a snapshot is taken")
             assert size_of(tmp_path) <= 200_000
     assert not has(tmp_path, 1) and has(tmp_path, 400) and list(tmp_path.glob("snapshots/*"))
 
@@ -79,7 +79,7 @@ def test_the_history_goes_with_the_oldest_snapshot(tmp_path):
         for last in (30, 60, 90):
             assert last == 30 or has(tmp_path, 1)
             count_to(d, last)
-            runner_of(d)._automatic._take()
+            runner_of(d).parts.automatic._take()
     assert [has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
 
 
@@ -119,7 +119,7 @@ def test_another_node_does_not_continue_the_history(tmp_path):
     """Somebody has deleted the database, but left the rest of the directory."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         count_to(d, 30, b"old")
-        runner_of(d)._automatic._take()
+        runner_of(d).parts.automatic._take()
     (tmp_path / "replidict.db").unlink()
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         count_to(d, 40, b"new")
@@ -133,7 +133,7 @@ def test_a_log_that_a_power_cut_has_shortened(tmp_path):
     shutil.copy(tmp_path / "d" / "replidict.db", tmp_path / "synced")
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         count_to(d, 30, b"lost")
-        runner_of(d)._automatic._take()
+        runner_of(d).parts.automatic._take()
     shutil.copy(tmp_path / "synced", tmp_path / "d" / "replidict.db")
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         count_to(d, 40, b"new")
@@ -203,7 +203,7 @@ def test_no_snapshots_for_a_history_that_has_no_room(tmp_path, monkeypatch, capl
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         count_to(d, 100)
         wait_until(lambda: d.status().log_entries < 20, "the Raft log is short")
-        assert not runner_of(d).history._lacks_snapshot() and not size_of(tmp_path)
+        assert not runner_of(d).parts.history.lacks_snapshot() and not size_of(tmp_path)
     assert caplog.text.count("can't keep the history") == 1
 
 
@@ -211,7 +211,7 @@ def test_extra_snapshots_push_out_no_regular_one(tmp_path):
     """After a migration that outgrows the history, the snapshot from before it is all that can undo it. The extra
     snapshots don't put off the next regular one, and they go when the history is turned off."""
     with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=1)) as d:
-        automatic = runner_of(d)._automatic
+        automatic = runner_of(d).parts.automatic
         count_to(d, 1)
         automatic._take()
         (regular,) = tmp_path.glob("snapshots/*.db")
@@ -228,7 +228,7 @@ def test_extra_snapshots_push_out_no_regular_one(tmp_path):
 def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
     """The regular one is tried again at the next poll, not half an hour later."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
-        automatic = runner_of(d)._automatic
+        automatic = runner_of(d).parts.automatic
         count_to(d, 1)
         automatic._take(extra=True)
         monkeypatch.setattr("replidict.node.backups.ROOM", 1 << 60)
@@ -242,8 +242,8 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
     path = tmp_path / "d"
     with ReplicatedDict(path) as d:
-        automatic = runner_of(d)._automatic
-        history = runner_of(d).history
+        automatic = runner_of(d).parts.automatic
+        history = runner_of(d).parts.history
         d["large"] = bytes(2_000_000)
         count_to(d, 30)
         automatic._take_or_put_off()
@@ -282,15 +282,15 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
         d.update(n=1, large=bytes(600_000))
         wait_until(lambda: d.increment("n") and size_of(tmp_path) > 0, "a segment is written")
     with ReplicatedDict(tmp_path, options=options) as d:
-        automatic = runner_of(d)._automatic
+        automatic = runner_of(d).parts.automatic
         automatic.stop()
         automatic._take()
         count_to(d, good := d["n"] + 5)
         automatic._take_or_put_off()
         assert automatic.files[-1].revision < good
     with ReplicatedDict(tmp_path, options=options) as d:
-        automatic = runner_of(d)._automatic
-        history = runner_of(d).history
+        automatic = runner_of(d).parts.automatic
+        history = runner_of(d).parts.history
         automatic.stop()
         for _ in range(12 if "limit" in then else 3):
             count_to(d, d["n"] + 10, os.urandom(10_000))

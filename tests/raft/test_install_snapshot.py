@@ -21,7 +21,8 @@ import pytest
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.commands import NO_OP
-from replidict.node.raft_node import RaftNode
+from replidict.node.assembly import NodeParts
+from replidict.node.environment import Environment, MemberSettings
 from replidict.options import Options
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
@@ -64,17 +65,18 @@ class Follower:
         self._directory.create_database("a:1", lambda: founded_by(ADDRESSES))
         uri = self._directory.file.absolute().as_uri()
         store = Store(connect(self._directory.file, "fsync"), uri, log_retain=10, mark=HighWaterMark(path / "mark"))
-        self.node = RaftNode(
-            store,
-            codec=DEFAULT_CODEC,
-            options=Options(election_timeout=1000.0),
-            transport=Transport,
+        environment = Environment(
+            directory=path,
             clock=time.monotonic,
+            wall_clock=time.time,
             rng=random.Random(1),
-            background=background,
-            snapshot_directory=path,
+            transport=Transport,
+            new_background=lambda name: background,
             wake=lambda: None,
+            free_bytes=lambda directory: 1 << 40,
         )
+        settings = MemberSettings(options=Options(election_timeout=1000.0, snapshot_retain=0), codec=DEFAULT_CODEC)
+        self.node = NodeParts(store, settings, environment).node
         self.engine = self.node.engine
         for peer in self.engine.peers.values():
             self.engine.on_connected(peer.node)

@@ -92,6 +92,10 @@ class StateChecks:
                 f"revision {state.revision}, {len(state.items)} items, sessions {list(state.sessions.items())}",
             )
 
+    def has_seen(self, state: StateMachine) -> bool:
+        """Whether the nodes had this state at its index."""
+        return self._digests.get(state.applied_index) == state_digest(state)
+
     def shown(self, machine: Machine) -> None:
         """Check that plain reads on a node never go back, even after a restart."""
         node = machine.node

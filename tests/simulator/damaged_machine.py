@@ -10,7 +10,6 @@ from unittest import mock
 from replidict.protocol.client_messages import RepairQuestion, RepairVerdict
 from replidict.repair import steps
 from replidict.repair.files import DAMAGED, MEMBER
-from replidict.repair.running import MemberFile
 from replidict.repair.steps import Repair, RepairRefusedError
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState
 from replidict.testing.simulator.loop import Violation
@@ -23,13 +22,7 @@ FILE_CHANGES = "write_record", "write_atomically", "set_aside", "remove"
 
 def start(cluster: Cluster) -> tuple[Machine, list[Machine]]:
     """Start the founders, and wait until each has a key and could repair itself. Returns the leader and the others."""
-
-    def keep_member_file(machine: Machine) -> None:
-        machine.node.member_file = MemberFile(machine.node.engine)
-
     machines = list(cluster.machines.values())
-    for machine in machines:
-        machine.on_start.append(partial(keep_member_file, machine))
     cluster.start()
     put(a_leader(cluster), -1)
     until(

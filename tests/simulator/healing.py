@@ -156,7 +156,9 @@ def _states(cluster: Cluster) -> str:
 
 
 def compare(cluster: Cluster) -> None:
-    """Check that all members become equal, and that each disk contains the state that its node had in memory."""
+    """Check that all members become equal, and that their histories and disks replay to the states that they had."""
+    for machine in members(cluster):
+        cluster.checker.history.replays(machine)
     cluster.loop.run_until(cluster.loop.now + HEALING, lambda: _differences(cluster) is None)
     digests = {m.address: state_digest(m.node.machine) for m in members(cluster) if m.node is not None}
     if len(set(digests.values())) != 1:

@@ -20,6 +20,7 @@ The cost of each check is proportional to what has changed.
 - Feature levels: no node has an entry on disk that its release can't read. No entry is applied before its level was
   raised, and no level is raised before every member knows it.
 - Watches: a watcher gets every change once, completely and in order, or an error if changes were lost.
+- History: the log keeps an entry until a segment has it, and replaying the history gives the state.
 - Expiry, locks and fences: see `check_coordination`.
 - Freshness and leases: a node that considers itself up to date, or holds a lease, is right.
 - Plain reads: what a node shows never goes back, even after a restart.
@@ -50,6 +51,7 @@ from replidict.testing.simulator.machine import Machine, Observer
 from tests.simulator.check_autopilot import AutopilotChecks
 from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.check_elections import ElectionChecks
+from tests.simulator.check_history import HistoryChecks
 from tests.simulator.check_levels import LevelChecks
 from tests.simulator.check_logs import LogChecks
 from tests.simulator.check_members import MemberChecks
@@ -86,6 +88,7 @@ class Checker(Observer):
         self.levels = LevelChecks(cluster)
         self.watches = WatchChecks()
         self.states = StateChecks(cluster, self.logs, self.watches)
+        self.history = HistoryChecks(cluster, self.states)
         self.coordination = CoordinationChecks(cluster)
         self.autopilot = AutopilotChecks(cluster)
         self._views: dict[str, _View] = {}
@@ -117,6 +120,7 @@ class Checker(Observer):
         self.levels.started(machine)
         self.states.state(machine, "loaded from disk")
         self.states.started(machine)
+        self.history.started(machine)
         known = self.logs.commits.get(engine.state.commit_index)
         if (
             engine.state.commit_index > engine.log.start.index

@@ -10,6 +10,7 @@ from typing import Any
 
 from replidict.copy import proposals
 from replidict.machine import coordination, outcomes
+from replidict.node import backups, local_history
 from replidict.raft import engine, install_snapshot, replication
 from replidict.server.feeds import chunks, copy_feed
 from replidict.storage import log, scrubber
@@ -31,6 +32,11 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (log, "MEMORY_BYTES", (500, 5_000, 32 << 20)),
     (scrubber, "PIECE_BYTES", (1, 300, 64 << 10)),
     (scrubber, "PASS_INTERVAL", (0.2, 1.0, 5.0)),
+    (local_history, "SEGMENT_ENTRIES", (16, 4096)),
+    (local_history, "LIMIT", (100_000, 256 << 20)),
+    (backups, "POLL_INTERVAL", (2.0, 60.0)),
+    (backups, "EVERY", (10.0, 1800.0)),
+    (backups, "LARGE_BYTES", (1, 8 << 20)),
     (replication, "MESSAGE_BYTES", (200, 1_000, 1 << 20)),
     (replication, "WINDOW_BYTES", (200, 2_000, 8 << 20)),
     (install_snapshot, "PIECE_BYTES", (5_000, 20_000, 256 << 10)),

@@ -27,7 +27,7 @@ from pysyncobj.node import Node
 from typing_extensions import override
 
 from replidict.errors import ReplidictError
-from replidict.node.founder_check import TAKEN, FounderCheck
+from replidict.node.founder_check import TAKEN
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.protocol.peer_messages import Message, RequestVote, VoteReply
@@ -106,7 +106,6 @@ class _Checker(Observer):
         assert machine.node is not None
         engine = machine.node.engine
         self.told[machine.address] &= engine.peers.keys()
-        machine.node.founder_check = FounderCheck(engine, partial(self._site.status_at, machine))
 
     @override
     def stepped(self, machine: Machine) -> None:
@@ -161,6 +160,7 @@ class Site(World):
             (self.machines[own].directory / TAKEN).unlink(missing_ok=True)
         else:
             self.machines[own] = _Machine(self, own, beginning)
+            self.machines[own].status_at = partial(self.status_at, self.machines[own])
             self.network.ends[own] = self.machines[own]
 
     def open(self, names: str, peers: str = "") -> None:

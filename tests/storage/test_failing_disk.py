@@ -375,7 +375,7 @@ def test_a_damaged_structure_stops_the_node(stopped):
     with ReplicatedDict(stopped) as d:
         copy_of(d).call_and_wait(copy_of(d).store.file.renew_wal)
         flip(stopped / FILE_NAME, 39, 5)  # the number of free pages
-        runner_of(d).file_check.run()
+        runner_of(d).parts.file_check.run()
         wait_until(lambda: d.status().role == "stopped", "the node stops")
         with pytest.raises(DamagedStorageError, match=r"(?i)freelist"):
             d["k"] = 1

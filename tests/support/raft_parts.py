@@ -112,7 +112,7 @@ class Parts:
         self.state = state
         outbox = Outbox(state, self.network)
         self.outbox = outbox
-        log = ReplicatedLog(state, self.network)
+        log = ReplicatedLog(state, self.network, lambda command, term: command)
         self.log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)

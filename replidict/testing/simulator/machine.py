@@ -6,7 +6,7 @@ import os
 import random
 import sqlite3
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from itertools import count
 from math import inf
@@ -15,8 +15,11 @@ from typing import Any, Self, TypeVar
 
 from typing_extensions import override
 
-from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, removed
+from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, raise_copy, removed
 from replidict.machine.codec import DEFAULT_CODEC
+from replidict.node.assembly import NodeParts
+from replidict.node.environment import Environment, MemberSettings
+from replidict.node.founder_check import StatusAt
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.protocol.peer_messages import Message, Process
@@ -86,7 +89,7 @@ class _Connection(sqlite3.Connection):
 
 # -- simulated background ---------------------------------------------------------------------------------------------
 #
-# `SimulatedBackground`: replaces the background thread of a node.
+# `SimulatedBackground`: replaces a background thread of a node.
 
 
 Returned = TypeVar("Returned")
@@ -95,12 +98,10 @@ Returned = TypeVar("Returned")
 class SimulatedBackground:
     """Runs background jobs one after another, in simulated time."""
 
-    def __init__(self, loop: Loop, duration: Callable[[], float], before: Callable[..., object]) -> None:
-        """`duration` returns how long a job takes, in seconds. `before` is called before each job, with the job's
-        function and its arguments."""
-        self._loop = loop
-        self._duration = duration
-        self._before = before
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._loop = machine.cluster.loop
+        self._waiting: set[Hashable] = set()  # the keys of the jobs that `put` has queued
         self._free_at = 0.0
         self._closed = False
 
@@ -109,13 +110,13 @@ class SimulatedBackground:
         job = Call(partial(function, *arguments))
         call = Call(job.result)
         begin = max(self._free_at, self._loop.now)
-        work = self._duration()
-        rest = self._duration()
+        work = self._machine.job_time()
+        rest = self._machine.job_time()
         self._free_at = begin + work + rest
 
         def run() -> None:
             if not self._closed:
-                self._before(function, *arguments)
+                self._machine.before_job(function, *arguments)
                 job.run()
                 self._loop.after(rest, answer)
 
@@ -126,11 +127,28 @@ class SimulatedBackground:
         self._loop.at(begin + work, run)
         return call
 
+    def put(self, key: Hashable, work: Callable[[], object]) -> bool:
+        """Schedule a job that may call the node. After a simulated delay, it runs at the beginning of a step."""
+
+        def run() -> None:
+            self._waiting.remove(key)
+            if not self._closed:
+                work()
+
+        def hand_over() -> None:
+            if not self._closed:
+                self._machine.run_in_step(run)
+
+        if key not in self._waiting:
+            self._waiting.add(key)
+            self._loop.after(self._machine.job_delay(), hand_over)
+        return not self._closed
+
     def close(self) -> None:
         """Drop all jobs that have not finished."""
         self._closed = True
 
-    def join(self) -> None:
+    def join(self, timeout: float | None = None) -> None:
         """Do nothing: there is no thread to wait for."""
 
 
@@ -145,7 +163,12 @@ class SimulatedNode(RaftNode):
 
     @override
     def call_and_wait(self, function: Callable[[], Returned]) -> Returned:
-        return function()
+        try:
+            return function()
+        except (StorageError, RemovedError) as error:
+            if self.failure is None:
+                self.call(partial(raise_copy, error))  # such an error also stops the node
+            raise
 
     @override
     def await_copy(self, seconds: float | None = None) -> None:
@@ -178,6 +201,10 @@ LONGEST_PAUSE = 1.0
 
 SPIN = 20
 """If a node has run this many steps in a row without any effect, its next steps are delayed."""
+
+
+FREE_BYTES = 2**40
+"""How much room a machine reports for its history and its snapshots, however full the real disk is."""
 
 
 def nothing(*arguments: object) -> None:
@@ -238,6 +265,10 @@ class Machine:
         """Whether the disk was lost and has not been replaced yet."""
         self.directory = cluster.directory / self.name
         self.directory.mkdir()
+        self.status_at: StatusAt | None = None
+        """If this is set, a founder asks its peers for their status. A change takes effect at the next start."""
+        self.parts: NodeParts | None = None
+        """The parts of the node that was started last."""
         self.node: SimulatedNode | None = None
         self.transport: SimulatedTransport | None = None
         self.paused = False
@@ -260,13 +291,14 @@ class Machine:
         self.on_end: list[Callable[[], None]] = []
         self.on_resume: list[Callable[[], None]] = []
         self._inbox: list[Event] = []
+        self._jobs: list[Callable[[], None]] = []  # background jobs that run in the next step
+        self._delays = random.Random(f"{cluster.seed} {self.name} jobs")
         self._woken = False
         self._timer: Timer | None = None
         self._busy_until = 0.0
         self._stepping = False
         self._hits = 0  # `disk.hits` when the node was started
         self._idle_steps = 0
-        self._store: Store | None = None
         # one entry per change of the clock's speed: (true time, clock reading, new speed)
         self._clock = [(0.0, self.rng.uniform(10.0, 10_000.0), 1.0)]
 
@@ -354,39 +386,22 @@ class Machine:
         self._inbox = []
         self._idle_steps = 0
         self._busy_until = cluster.loop.now
-        options = cluster.options
         try:
-            self._store = Store(self.disk.connect(), self.disk.uri, log_retain=options.log_retain)
-            if self._store.member.identity.address != self.location:
-                assert self._store.member.may_move
-                self._store.member.move(self.location)
-            self.node = SimulatedNode(
-                self._store,
-                codec=DEFAULT_CODEC,
-                options=options,
-                transport=self._transport,
-                clock=self.clock,
-                rng=random.Random(f"{cluster.seed} {self.name} {self.incarnation}"),
-                background=SimulatedBackground(cluster.loop, self._job_time, lambda *job: self.before_job(*job)),
-                snapshot_directory=self.directory,
-                leader_priority=self.leader_priority,
-                voter_count=self.voter_count,
-                voter=self.voter,
-                zone=self.zone,
-                node_id_at=partial(cluster.node_id_at, self),
-                wall_clock=lambda: self.time,
-                wake=self.wake,
-                boot_id=self.boot_id,
-                serves_programs=self.serves_programs,
-            )
+            store = Store(self.disk.connect(), self.disk.uri, log_retain=cluster.options.log_retain)
+            if store.member.identity.address != self.location:
+                assert store.member.may_move
+                store.member.move(self.location)
+            self.parts = NodeParts(store, self._settings(), self._environment(), node_class=SimulatedNode)
         except StorageError as error:
             raise Violation("restart", f"{self.address} can't start on what it wrote itself: {error}") from error
+        assert isinstance(self.parts.node, SimulatedNode)
+        self.node = self.parts.node
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            if self._store.member.members.excludes(self._store.member.identity):  # as in `server.node_runner`
+            if store.member.members.excludes(store.member.identity):  # as in `server.node_runner`
                 raise removed(self.address)
-            self.node.recover()
+            self.parts.recover()
             cluster.observer.stepped(self)
         except (StorageError, RemovedError) as error:
             self.stop(error)
@@ -403,6 +418,32 @@ class Machine:
         for hook in self.on_start:
             hook()
 
+    def _settings(self) -> MemberSettings:
+        return MemberSettings(
+            options=self.cluster.options,
+            codec=DEFAULT_CODEC,
+            serves_programs=self.serves_programs,
+            leader_priority=self.leader_priority,
+            voter_count=self.voter_count,
+            voter=self.voter,
+            zone=self.zone,
+        )
+
+    def _environment(self) -> Environment:
+        return Environment(
+            directory=self.directory,
+            clock=self.clock,
+            wall_clock=lambda: self.time,
+            rng=random.Random(f"{self.cluster.seed} {self.name} {self.incarnation}"),
+            transport=self._transport,
+            new_background=lambda name: SimulatedBackground(self),
+            wake=self.wake,
+            free_bytes=lambda directory: FREE_BYTES,
+            boot_id=self.boot_id,
+            node_id_at=partial(self.cluster.node_id_at, self),
+            status_at=self.status_at,
+        )
+
     def _transport(self, *arguments: Any) -> SimulatedTransport:
         cluster = self.cluster
         on_send = partial(self.cluster.observer.sent, self)
@@ -412,8 +453,13 @@ class Machine:
         self.transport = SimulatedTransport(cluster.network, self.endpoint, hello, on_send, *arguments)
         return self.transport
 
-    def _job_time(self) -> float:
+    def job_time(self) -> float:
+        """Draw how long half of a background job takes, in seconds."""
         return self.rng.choice((0.0, 0.001, 0.01, 0.1)) * self.rng.random()
+
+    def job_delay(self) -> float:
+        """Draw how long a job for the history waits for its thread, in seconds."""
+        return self._delays.choice((0.001, 0.1, 1.0)) * self._delays.random()
 
     def _fsync(self) -> None:
         self.lag += self.cluster.fsync_time * self.slowness * (0.5 + self.rng.random())
@@ -478,7 +524,10 @@ class Machine:
             return None
         self.paused = False
         self._inbox = []
+        self._jobs = []
         self.lag = 0.0
+        assert self.parts is not None
+        self.parts.stop()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -516,6 +565,11 @@ class Machine:
         if not self._stepping:
             self._schedule_at(self.cluster.loop.now)
 
+    def run_in_step(self, job: Callable[[], None]) -> None:
+        """Run a background job at the beginning of the next step, when the node would answer its calls."""
+        self._jobs.append(job)
+        self._schedule_at(self.cluster.loop.now)
+
     def _schedule_at(self, time: float) -> None:
         if self.paused or self.node is None:
             return
@@ -531,7 +585,7 @@ class Machine:
         if self.node is None:
             return
         now = self.cluster.loop.now
-        if self._inbox:
+        if self._inbox or self._jobs:
             self._schedule_at(now)
         elif (due := self.node.idle_until()) == -inf:
             # A node that always requests its next step immediately must not freeze simulated time.
@@ -561,6 +615,9 @@ class Machine:
             for event in inbox:
                 transport.handle(event)
             self.before_step(node)
+            while self._jobs:
+                job = self._jobs.pop(0)
+                job()
             if self._woken or node.is_due(due):
                 self._woken = False
                 node.step()

@@ -469,6 +469,9 @@ class SimulatedTransport(Transport):
             self._network.cut(connection)
             self._onNodeDisconnected(node)
 
+    def enter(self, cluster_id: str) -> None:
+        """Do nothing: simulated handshakes don't name a cluster."""
+
     def leave(self) -> None:
         """Close the connections to all nodes."""
         for node in list(self.wanted.values()):

@@ -150,7 +150,9 @@ def main() -> None:
             (root / "backup").mkdir()
             d.backup(root / "backup" / f"{replidict.__version__}.db")
             opened: Any = d
-            (getattr(opened, "_runner", None) or opened._host)._automatic._take()  # `_host` up to 0.4.0
+            runner = getattr(opened, "_runner", None) or opened._host  # `_host` up to 0.4.0
+            automatic = getattr(runner, "_automatic", None) or runner.parts.automatic  # `_automatic` up to 0.7.0
+            automatic._take()
         pack("closed", root / "closed")
         pack("backup", root / "backup")
         subprocess.run([sys.executable, __file__, str(root / "killed")], check=False)

@@ -1,0 +1,107 @@
+"""Assembles a node. `server.node_runner` and the simulator both do that here, so they run the same node.
+
+Each part gets the earlier parts in its constructor. What an earlier part has to tell a later one, it tells its
+listener, `NodeParts`, which passes it on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from typing_extensions import override
+
+from replidict.archive.upload import Uploader
+from replidict.node.archiving import Archiving
+from replidict.node.backups import Automatic, Backups, SnapshotListener
+from replidict.node.environment import Environment, MemberSettings
+from replidict.node.file_check import FileCheck
+from replidict.node.local_history import LocalHistory
+from replidict.node.raft_node import NodeListener, RaftNode
+from replidict.storage.store import Store
+
+
+class NodeParts(NodeListener, SnapshotListener):
+    """A complete node: its `RaftNode`, and the parts that work beside that in the background."""
+
+    def __init__(
+        self,
+        store: Store,
+        settings: MemberSettings,
+        environment: Environment,
+        *,
+        new_uploader: Callable[[NodeParts], Uploader] | None = None,
+        node_class: type[RaftNode] = RaftNode,
+    ) -> None:
+        """Assemble the node of a store. It applies no entry and starts no job until `recover` is called.
+
+        `new_uploader` is None unless the node has `archive=`. Raises `StorageError` if the node's files can't be read.
+        After any exception, the caller must close the store.
+        """
+        options = settings.options
+        self.node = node_class(store, settings, environment, listener=self)
+        self.backups = Backups(self.node, environment)
+        self.automatic = Automatic(self.backups, store, environment, options.snapshot_retain, listener=self)
+        self.history = LocalHistory(self.node, self.automatic, environment, options)
+        self.file_check = FileCheck(self.node, self.backups, self.history, environment, options.scrub_bytes_per_second)
+        self.archiving: Archiving | None = None
+        """A thread, which the owner starts and stops."""
+        if new_uploader is not None:
+            self.archiving = Archiving(self.node, self.history, partial(new_uploader, self))
+
+    def recover(self) -> None:
+        """Bring the state and the history up to date with the log. Afterwards, the owner may step the node."""
+        self.history.load()
+        self.node.recover()
+        self.history.begin()
+        self.automatic.begin()
+
+    def stop(self) -> None:
+        """Begin no further background job. Called by the node's thread, or in a forked child."""
+        self.automatic.stop()
+        self.history.stop()
+        self.file_check.stop()
+
+    def join(self, timeout: float) -> None:
+        """Wait for the jobs in progress, for at most `timeout` seconds each. A job may be waiting for the disk. It only
+        writes a file of its own, so it can be left behind."""
+        self.automatic.join(timeout)
+        self.history.join(timeout)
+        self.file_check.join(timeout)
+
+    # -- the listener of the `RaftNode` -------------------------------------------------------------------------------
+
+    @override
+    def before_applying(self, index: int, term: int) -> None:
+        if (mark := self.history.mark) is not None:
+            mark.note(index, term)
+
+    @override
+    def on_snapshot_installed(self) -> None:
+        self.automatic.ask_for_extra()  # the history has a gap now
+
+    @override
+    def on_scrubbed(self) -> None:
+        self.file_check.begin()
+
+    @override
+    def after_full_step(self) -> float:
+        return self.automatic.step()
+
+    @override
+    def archive_lag(self) -> float | None:
+        return None if self.archiving is None else self.archiving.lag()
+
+    # -- the listener of the automatic snapshots ----------------------------------------------------------------------
+
+    @override
+    def wants_extra(self) -> bool:
+        return self.history.lacks_snapshot()
+
+    @override
+    def save_history_instead(self, index: int, most_bytes: float) -> bool:
+        return self.history.save_instead_of_snapshot(index, most_bytes)
+
+    @override
+    def on_pruned(self) -> None:
+        self.history.drop_before_snapshots()
