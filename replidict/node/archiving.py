@@ -101,7 +101,7 @@ class Archiving(HelperThread):
         self._looked_at = self._opened_at
         self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
         self._pending: deque[_Pending] = deque()
-        history.keep_after("archive", 0)
+        history.keep_for_archive(0)
         node.observers += (self,)
 
     def _new_worker(self) -> None:
@@ -230,7 +230,7 @@ class Archiving(HelperThread):
             self._give_up()
         works = self._problem is None and not self._uploader.is_overdue()
         view = self._node.call_and_wait(partial(self._look, works))
-        self._history.keep_after("archive", self._needs_log_after)
+        self._history.keep_for_archive(self._needs_log_after)
         self._log_lag(view)
         if finished is not None and not finished.is_set:
             if has_failed and self._pending:

@@ -43,6 +43,7 @@ class NodeParts(NodeListener, SnapshotListener):
         self.backups = Backups(self.node, environment)
         self.automatic = Automatic(self.backups, store, environment, options.snapshot_retain, listener=self)
         self.history = LocalHistory(self.node, self.automatic, environment, options)
+        store.add_keeper(self.history)
         self.file_check = FileCheck(self.node, self.backups, self.history, environment, options.scrub_bytes_per_second)
         self.archiving: Archiving | None = None
         """A thread, which the owner starts and stops."""

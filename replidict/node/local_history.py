@@ -27,6 +27,8 @@ from functools import partial
 from math import inf
 from operator import attrgetter
 
+from typing_extensions import override
+
 from replidict.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
 from replidict.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
 from replidict.archive.places import UNFINISHED, Folder, make_folder
@@ -40,6 +42,7 @@ from replidict.runtime.logging_thread import Logger
 from replidict.storage.atomic_files import remove
 from replidict.storage.damage import describe_error
 from replidict.storage.log import ROWS_AT_ONCE
+from replidict.storage.store import LogKeeper
 
 logger = Logger(__name__)
 
@@ -58,12 +61,10 @@ SEGMENT_BYTES = 1024 * 1024
 MOST_BYTES = 4 * 1024 * 1024
 """About the size of the largest segment. The GIL is held while it is encoded."""
 
-_KEEPER = "history"
 
-
-class LocalHistory:
+class LocalHistory(LogKeeper):
     """The history in a node's directory. With `snapshot_retain=0`, there is none, and only `entries_after` and
-    `keep_after` do anything."""
+    `keep_for_archive` do anything."""
 
     def __init__(self, node: RaftNode, automatic: Automatic, environment: Environment, options: Options) -> None:
         directory = environment.directory
@@ -81,6 +82,8 @@ class LocalHistory:
         self.mark: CommitMark | None = None
         """Tells readers of the directory which entries are committed. None if there is no history, or it is stopped."""
         self._written = 0  # the index up to which the history no longer needs the Raft log
+        self._archive_needs_after: int | None = None
+        self._has_begun = False
         self._wanted = 0  # the entries up to this index are due, however few they are
         self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
         self._has_failed = False  # until a segment was written with room to spare
@@ -95,8 +98,6 @@ class LocalHistory:
             self._load()
         except OSError as error:
             self._complain(describe_error(error))
-        self._store.kept_after[_KEEPER] = self._written
-        self._store.file.space.give_way = self._give_way
 
     def _load(self) -> None:
         store = self._store
@@ -123,10 +124,10 @@ class LocalHistory:
             return
         if self._is_due():
             self._write_now(self._node.engine.state.last_applied)
-        self._advance(max(self._written, self._store.log.start.index))
+        self._written = max(self._written, self._store.log.start.index)
         if self.lacks_snapshot():
             self._automatic.take_before_start()
-        self._store.on_compact = self._write_if_due
+        self._has_begun = True
 
     def stop(self) -> None:
         """Stop writing. Called by the node's thread, or in a forked child."""
@@ -167,14 +168,21 @@ class LocalHistory:
                         return read_segment(self._folder, file)[index + 1 - file.first :]
         return found
 
-    def keep_after(self, name: str, index: int | None) -> None:
-        """Have the Raft log keep the entries after `index` for the task `name`, as far as there is room, unless the
-        history keeps them anyway. None ends that. Raises `ReplidictError` if the node has stopped."""
-        kept = self._store.kept_after
-        if not self._is_on:
-            self._node.call(partial(kept.pop, name, None) if index is None else partial(kept.update, {name: index}))
+    def keep_for_archive(self, index: int) -> None:
+        """Have the Raft log keep the entries after `index`, as far as there is room, unless the history keeps them
+        anyway."""
+        self._archive_needs_after = index
 
     # -- in the node's thread -----------------------------------------------------------------------------------------
+
+    @override
+    def kept_after(self) -> int | None:
+        return self._written if self._is_on else self._archive_needs_after
+
+    @override
+    def on_compact(self) -> None:
+        if self._has_begun:
+            self._write_if_due()
 
     def _from_log(self, index: int, last: int | None = None) -> list[Entry] | None:
         log = self._store.log
@@ -194,9 +202,8 @@ class LocalHistory:
         if self._is_due():
             self._writer.put("write", self._write_due)
 
-    def _give_way(self, lacking: int) -> bool:
-        """Delete files because the node has `lacking` bytes too few, or is about to if that is negative. Returns
-        whether anything was deleted."""
+    @override
+    def give_way(self, lacking: int) -> bool:
         if lacking + MARGIN // 2 <= 0:
             return False
         freed = self._drop(self._ordinary_segments(), lacking + MARGIN // 2)
@@ -252,11 +259,7 @@ class LocalHistory:
                 self._has_failed = self._has_failed and lacking > -MARGIN
         except (OSError, MemoryError) as error:
             self._complain(describe_error(error))
-        self._advance(entries[-1].index)
-
-    def _advance(self, index: int) -> None:
-        self._written = index
-        self._store.kept_after[_KEEPER] = index
+        self._written = entries[-1].index
 
     def _complain(self, why: str) -> None:
         if not self._has_failed:

@@ -40,9 +40,6 @@ class DiskSpace:
         """If `file` is None, nothing is measured, and there is always room."""
         self._db = db
         self._file = file
-        self.give_way: Callable[[int], bool] = lambda lacking: False
-        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. It may delete
-        files that the node can do without, and returns whether it did."""
         self.room: int | None = None
         """How many bytes of values can still be stored. Negative if part of the reserve is in use, and None if the free
         space is unknown."""
@@ -56,15 +53,16 @@ class DiskSpace:
         self._is_writing = False
         self._is_released = False
 
-    def measure(self, needed: int, bytes_behind: int, *, log_reusable: bool) -> float:
+    def measure(self, needed: int, bytes_behind: int, give_way: Callable[[int], bool], *, log_reusable: bool) -> float:
         """Return how many bytes of values can still be stored. If that is not well above `needed`, other files give way
-        first. `bytes_behind` are not in the state table yet. Raises `OSError` or `sqlite3.Error`."""
+        first (see `LogKeeper.give_way`). `bytes_behind` are not in the state table yet. Raises `OSError` or
+        `sqlite3.Error`."""
         left = None
         if self._file is not None:
             with _unless_out_of_reach():
                 promised = 2 * bytes_behind  # a value is written twice (see `room`)
                 free, self.reserve = room(self._db, self._file, log_reusable)
-                if self.give_way(2 * (needed + promised - free)):
+                if give_way(2 * (needed + promised - free)):
                     free, _ = room(self._db, self._file, log_reusable)
                 left = free - promised
                 self._adjust_ballast(self._file, promised)

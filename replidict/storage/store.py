@@ -18,7 +18,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -54,6 +54,21 @@ OPTIONAL_METADATA = {"origin", "recovered", "promises", "joined_at", "journal"}
 """The rows of the table `fact` that an intact file may lack."""
 
 
+class LogKeeper(Protocol):
+    """Copies log entries to files of its own, as the local history does. The store calls it in the node's thread."""
+
+    def kept_after(self) -> int | None:
+        """Return the index after which the log should keep its entries, or None if they are not needed. The store
+        ignores this if the log is very large, or the disk is full."""
+
+    def on_compact(self) -> None:
+        """Called whenever the store looks for log entries to delete."""
+
+    def give_way(self, lacking: int) -> bool:
+        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. The keeper
+        may delete files, and returns whether it did."""
+
+
 class Store:
     """Reads, writes and compacts a node's log and state table. Only the node's thread uses this class."""
 
@@ -74,12 +89,9 @@ class Store:
         self.log_retain = log_retain
         self.wanted_after: dict[str, int] = {}
         """The log keeps all entries after the lowest of these indices. The keys name the tasks that need them."""
-        self.kept_after: dict[str, int] = {}
-        """Like `wanted_after`, for archives. It is ignored if the log is very large, or the disk is full."""
+        self._keepers: list[LogKeeper] = []
         self.is_held_back = False
-        """Whether the last compaction would have deleted more entries without `kept_after`."""
-        self.on_compact: Callable[[], None] = lambda: None
-        """Called whenever the store looks for log entries to delete."""
+        """Whether the last compaction would have deleted more entries, but for a `LogKeeper`."""
         self.last_commit_entries = 0
         """How many log entries the latest `commit` has written."""
         self.last_commit_bytes = 0
@@ -120,6 +132,10 @@ class Store:
         """Call `NodeFile.attach`, and measure the free space for the first time. Raises `StorageError`."""
         self.file.attach(path, wal, open_files)
         self.measure()
+
+    def add_keeper(self, keeper: LogKeeper) -> None:
+        """From now on, ask this keeper before deleting log entries, and when the disk gets full."""
+        self._keepers.append(keeper)
 
     def close(self) -> None:
         """Bring the state table up to date, unless the file has failed, and close the file.
@@ -442,7 +458,12 @@ class Store:
         well above `needed`, other files give way first. Raises `StorageError`."""
         is_wal_reusable = self._wal_copied and not self._has_written_since_tidy()
         with self.file.errors("read"):
-            return self.file.space.measure(needed, self.table.bytes_behind, log_reusable=is_wal_reusable)
+            return self.file.space.measure(
+                needed, self.table.bytes_behind, self._give_way, log_reusable=is_wal_reusable
+            )
+
+    def _give_way(self, lacking: int) -> bool:
+        return any(keeper.give_way(lacking) for keeper in self._keepers)
 
     def tidy(self, retain_bytes: int | None = None) -> None:
         """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
@@ -486,10 +507,13 @@ class Store:
 
         last = last_deletable
         has_room_for_archives = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
-        if has_room_for_archives:
-            last = min([last, *self.kept_after.values()])
+        for keeper in self._keepers:
+            kept_after = keeper.kept_after()
+            if has_room_for_archives and kept_after is not None:
+                last = min(last, kept_after)
         self.is_held_back = last < last_deletable
-        self.on_compact()
+        for keeper in self._keepers:
+            keeper.on_compact()
 
         if last <= self.log.start.index:
             return False

@@ -267,7 +267,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
                 history.continue_after(first)
                 wait_until(lambda: len(automatic.files) == 2, "an extra snapshot is taken")
             case "full disk":
-                history._give_way(1)
+                history.give_way(1)
         automatic._take_or_put_off()
         assert sum("extra" not in file.name for file in automatic.files) == 2
 
@@ -296,10 +296,10 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
             count_to(d, d["n"] + 10, os.urandom(10_000))
             wait_until(lambda: d.status().log_entries < 20, "the segments are written")
         if "tight" in then:
-            history._give_way(0)
+            history.give_way(0)
         if "fills up" in then:
             automatic._take(extra=True)
-            assert history._give_way(100_000)  # deleting the extra snapshot is enough
+            assert history.give_way(100_000)  # deleting the extra snapshot is enough
         automatic._take()
         assert has(tmp_path, good) and not has(tmp_path, good + 15)
         automatic._take()

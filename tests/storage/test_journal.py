@@ -19,6 +19,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import find_damage
 from replidict.storage.state import journal, large_values, state_table
 from replidict.storage.state.journal import JOURNAL_LEVEL, LARGE_KEYS, MERGE_ROWS, Overwrites
+from replidict.storage.store import LogKeeper
 from tests.support.clusters import node_of, standing_still, wait_until
 from tests.support.storage import (
     FRAME,
@@ -261,10 +262,11 @@ def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
     with filled(tmp_path) as one:
         overwrite(one, range(0, LARGE_KEYS, 40))
         monkeypatch.setattr(disk_space, "room", lambda *_: (MARGIN, disk_space.RESERVE))
-        lacking = []
+        keeper = mock.Mock(LogKeeper, **{"kept_after.return_value": None, "give_way.return_value": False})
         one.store.file.space = disk_space.DiskSpace(one.connection, one.file)
-        one.store.file.space.give_way = lacking.append
+        one.store.add_keeper(keeper)
         one.store.flush()
+        lacking = [call.args[0] for call in keeper.give_way.call_args_list]
         assert not one.store.journal.rows and max(lacking) < -MARGIN
 
 

@@ -12,13 +12,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 @mutant("history 1", scenario=history_scenarios.the_log_waits_for_the_history)
 def keep_entries_until_a_segment_has_them() -> Replacements:
     """The log deletes entries that no segment has yet: the states that they led to can't be restored."""
-    advance = LocalHistory._advance
-
-    def keeps_nothing(self: LocalHistory, index: int) -> None:
-        advance(self, index)
-        self._store.kept_after.clear()
-
-    yield LocalHistory, "_advance", keeps_nothing
+    yield LocalHistory, "kept_after", lambda self: None
 
 
 @mutant("history 3", scenario=history_scenarios.the_history_continues_after_a_snapshot)
