@@ -402,7 +402,7 @@ class RaftNode(DictCopy, EngineListener):
     def lacks_data(self) -> bool:
         """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
         discovers = bool(self._settings.voter_count)
-        return self.loaded_at is None and (discovers or self.store.joined_at > 0)
+        return self.loaded_at is None and (discovers or self.store.member.joined_at > 0)
 
     @property
     @override
