@@ -38,11 +38,15 @@ class Addresses:
         """Return the name of the node with this id at this address, or None if it can't be a member (rule 1). If the id
         is unknown, the address is taken for the name, and the caller must check who was there before."""
         configurations = self._state.configurations
-        if (name := configurations.name_of(node_id)) is not None:
+        if name := configurations.name_of(node_id):
             return name
         members = configurations.current
-        if members.autopilot is not None and (configurations.identity(address) or members.has_forgotten(node_id)):
-            return None
+        if members.autopilot is None:
+            return address
+        if configurations.identity(address) is not None:
+            return None  # that name belongs to another node
+        if members.has_forgotten(node_id):
+            return None  # the leader must add it again first
         return address
 
     # -- addresses (rule 2) -------------------------------------------------------------------------------------------
@@ -54,13 +58,17 @@ class Addresses:
     def found(self, node_id: str, address: str) -> None:
         """Call the member with this id at this address from now on, unless it is connected."""
         state = self._state
-        peer = state.peers.get(state.configurations.name_of(node_id) or "")
+        name = state.configurations.name_of(node_id)
+        if name is None:
+            return
+        peer = state.peers.get(name)
         if peer is not None and not peer.connected:
             self._record(peer, node_id, address)
 
     def _record(self, peer: Peer, node_id: str, address: str) -> None:
+        """Store a member's address, and log it if the member has moved."""
         state = self._state
-        before = self._state.address_of(peer.address)
+        before = state.address_of(peer.address)
         if state.shown().get(peer.address) != address:
             state.store.member.set_address(node_id, address)
         if before != address:
@@ -68,30 +76,38 @@ class Addresses:
 
     def on_report(self, report: LinksAre) -> None:
         """Learn from a peer where the other members are, and what they have acknowledged."""
-        state = self._state
         for node_id, acknowledged in report.acknowledged.items():
-            known = state.store.member.pins.acknowledged.get(node_id)
-            if state.configurations.name_of(node_id) and (known is None or known.index < acknowledged.index):
-                state.store.member.set_acknowledged(node_id, acknowledged)
-                if node_id not in state.store.member.pins.addresses:
-                    self.found(node_id, acknowledged.address)
+            self._learn_acknowledged(node_id, acknowledged)
         for link in report.links.values():
             if link.address:
                 self.found(link.process.node_id, link.address)
 
+    def _learn_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
+        """Store what a peer says that a member has on disk, if that is more than this node knew (rule 3)."""
+        if self._state.configurations.name_of(node_id) is None:
+            return
+        record = self._state.store.member
+        known = record.pins.acknowledged.get(node_id)
+        if known is not None and known.index >= acknowledged.index:
+            return
+        record.set_acknowledged(node_id, acknowledged)
+        if node_id not in record.pins.addresses:
+            self.found(node_id, acknowledged.address)
+
     # -- older copies (rule 3) ----------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Note which committed entries the peers have on disk. A leader forgets that when it steps down."""
+        """Note which committed entries the peers have on disk. `PeerProgress` loses that when a leader steps down."""
         state = self._state
         if state.is_leader:
             for peer in state.peers.values():
-                peer.stored = max(peer.stored, min(peer.progress.match_index, state.commit_index))
-        elif (leader := state.leading_peer) is not None:
+                committed_there = min(peer.progress.match_index, state.commit_index)
+                peer.stored = max(peer.stored, committed_there)
+        elif leader := state.leading_peer:
             leader.stored = state.commit_index  # a leader has synced an entry before any answer to it arrives
 
     def on_disconnected(self, peer: Peer) -> None:
-        """Record what a peer is known to have on disk."""
+        """Store what a peer is known to have on disk, because its connection is ending. Only with `discover`."""
         state = self._state
         node_id = peer.process.node_id
         if state.members.autopilot is None or not peer.connected:
@@ -99,7 +115,8 @@ class Addresses:
         self.tick()
         known = state.store.member.pins.acknowledged.get(node_id)
         if peer.stored and (known is None or known.index <= peer.stored):
-            state.store.member.set_acknowledged(node_id, Acknowledged(peer.stored, state.address_of(peer.address)))
+            acknowledged = Acknowledged(peer.stored, state.address_of(peer.address))
+            state.store.member.set_acknowledged(node_id, acknowledged)
 
     def refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why the node with this id, whose log ends at `last_index`, is refused at this address, or None."""

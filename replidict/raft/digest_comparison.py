@@ -46,6 +46,11 @@ class _Comparison:
         self.digests: dict[str, bytes] = {}
         self.agreed: bytes | None = None
 
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the digests differ, and no majority agrees."""
+        return self.agreed is None and len(set(self.digests.values())) > 1
+
 
 class DigestComparison:
     """Compares this node's digests with those of the other members."""
@@ -94,34 +99,49 @@ class DigestComparison:
         now = state.clock()
         if not self._is_slow():
             self._quick_at = now
-        due = self._next if self._quick_at == now else max(self._next, self._quick_at + DELAY)
-        if now >= due and (self.latest is None or state.last_applied > self.latest.index):
-            self._next = now + INTERVAL
-            mine = DigestAt(state.last_applied, self._digest())
-            self.latest = mine
-            for peer in state.peers.values():
-                # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later
-                # entries, it can't compute the digest at this index any more.
-                peer.progress.sent_at = -inf
-            self._record(mine.index, state.address, mine.digest)
+        if self._is_due(now):
+            self._begin_comparison(now)
         if self.differing:
             self.differing &= state.peers.keys()
             self._log_difference(now)
 
+    def _is_due(self, now: float) -> bool:
+        """Leader: whether to begin a comparison now (rule 1)."""
+        if now < self._next:
+            return False
+        if self.latest is not None and self._state.last_applied <= self.latest.index:
+            return False  # nothing has changed since the last one
+        is_quick = self._quick_at == now
+        return is_quick or now >= self._quick_at + DELAY
+
+    def _begin_comparison(self, now: float) -> None:
+        state = self._state
+        self._next = now + INTERVAL
+        mine = DigestAt(state.last_applied, self._digest())
+        self.latest = mine
+        for peer in state.peers.values():
+            # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later entries,
+            # it can't compute the digest at this index any more.
+            peer.progress.sent_at = -inf
+        self._record(mine.index, state.address, mine.digest)
+
     def _log_difference(self, now: float) -> None:
-        """Log that digests differ and no majority agrees (rule 4)."""
-        for index, comparison in self._comparisons.items():
-            if comparison.agreed is None and len(set(comparison.digests.values())) > 1:
-                if now - comparison.began > WARN_AFTER:
-                    told = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
-                    self._state.warn(
-                        "digests",
-                        f"the members differ at entry {index} of the log, and no majority of the voters agrees: {told}."
-                        " One of them has a wrong state, and nobody knows which: all go on. Compare their data, then "
-                        "remove the wrong one from the cluster, keep its directory, and let it join with a new one",
-                        logging.ERROR,
-                    )
-                return
+        """Log the oldest comparison in which no majority agrees, once it is `WARN_AFTER` seconds old (rule 4)."""
+        disputed = [index for index, comparison in self._comparisons.items() if comparison.is_disputed]
+        if not disputed:
+            return
+        index = disputed[0]
+        comparison = self._comparisons[index]
+        if now - comparison.began <= WARN_AFTER:
+            return
+        listing = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
+        self._state.warn(
+            "digests",
+            f"the members differ at entry {index} of the log, and no majority of the voters agrees: {listing}. One of "
+            "them has a wrong state, and nobody knows which: all go on. Compare their data, then remove the wrong one "
+            "from the cluster, keep its directory, and let it join with a new one",
+            logging.ERROR,
+        )
 
     def question(self, peer: Peer) -> DigestAt | None:
         """Leader: return the latest digest if it is time to ask this peer for its own at the same index, otherwise
@@ -140,20 +160,20 @@ class DigestComparison:
 
     def verdict(self, peer: Peer) -> DigestAt | None:
         """Leader: return the majority's digest if this peer has reported a different one, otherwise None."""
-        told = peer.digest
-        if told is None or peer.address not in self.differing:
+        reported = peer.digest
+        if reported is None or peer.address not in self.differing:
             return None
-        comparison = self._comparisons.get(told.index)
-        if comparison is None or comparison.agreed in (None, told.digest):
+        comparison = self._comparisons.get(reported.index)
+        if comparison is None or comparison.agreed is None or comparison.agreed == reported.digest:
             return None
-        return DigestAt(told.index, comparison.agreed or b"")
+        return DigestAt(reported.index, comparison.agreed)
 
-    def on_peer_digest(self, peer: Peer, told: DigestAt) -> None:
+    def on_peer_digest(self, peer: Peer, reported: DigestAt) -> None:
         """Leader: record the digest that a peer has reported. Raises `StorageError` if a majority has a different
         digest than this node."""
-        if told.index in self._comparisons and (peer.digest is None or told.index >= peer.digest.index):
-            peer.digest = told
-            self._record(told.index, peer.address, told.digest)
+        if reported.index in self._comparisons and (peer.digest is None or reported.index >= peer.digest.index):
+            peer.digest = reported
+            self._record(reported.index, peer.address, reported.digest)
 
     # -- both ---------------------------------------------------------------------------------------------------------
 
@@ -162,24 +182,33 @@ class DigestComparison:
         comparison = self._comparisons.setdefault(index, _Comparison(self._state.clock()))
         comparison.digests[address] = digest
         if len(self._comparisons) > REMEMBERED:
-            del self._comparisons[next(iter(self._comparisons))]
+            oldest = next(iter(self._comparisons))
+            del self._comparisons[oldest]
         if self._state.address in comparison.digests:
             self._judge(index, comparison)
 
     def _judge(self, index: int, comparison: _Comparison) -> None:
+        """Find the majority's digest, stop if this node's is another one (rule 2), and note which members differ."""
         state = self._state
         digests = comparison.digests
         mine = digests[state.address]
         for digest in set(digests.values()):
-            if state.members.is_majority(who for who, theirs in digests.items() if theirs == digest):
+            holders = [who for who, theirs in digests.items() if theirs == digest]
+            if state.members.is_majority(holders):
                 comparison.agreed = digest
-        if comparison.agreed is not None and comparison.agreed != mine:
-            self._stop(index, mine, comparison.agreed)
-        if comparison.agreed is not None or (not state.is_leader and digests.get(state.leader or "") == mine):
+        agreed = comparison.agreed
+        if agreed is not None and agreed != mine:
+            self._stop(index, mine, agreed)
+        leader = state.leading_peer
+        matches_leader = leader is not None and digests.get(leader.address) == mine
+        if agreed is not None or matches_leader:
             self._same_at = max(self._same_at, index)
         for who, digest in digests.items():
-            self.differing = self.differing - {who} if digest == mine else self.differing | {who}
-            if digest != comparison.agreed and comparison.agreed is not None:
+            if digest == mine:
+                self.differing -= {who}
+                continue
+            self.differing |= {who}
+            if agreed is not None:
                 state.warn(
                     f"the digest of {who}",
                     f"{who} has diverged: its state at entry {index} of the log is not that of the majority. It stops "
@@ -190,23 +219,36 @@ class DigestComparison:
     # -- follower -----------------------------------------------------------------------------------------------------
 
     def on_leader_digests(self, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
-        """Follower: handle the digests in an `AppendEntries`. If `asked` is given, it is the leader's digest, and this
-        node must answer with its own digest at the same index. If `agreed` is given, it is the digest that a majority
-        has. Raises `StorageError` if this node had a different digest at the index of `agreed`."""
-        applied = self._state.last_applied
-        me = self._state.address
-        if agreed is not None and (comparison := self._comparisons.get(agreed.index)) is not None:
-            mine = comparison.digests.get(me, agreed.digest)
-            if mine != agreed.digest:
-                self._stop(agreed.index, mine, agreed.digest)
-        if self.wanted is not None and self.wanted < applied:
+        """Follower: handle the digests in an `AppendEntries`. `asked` is the leader's, and `agreed` is the majority's.
+        Raises `StorageError` if this node's digest differs from the majority's."""
+        if agreed is not None:
+            self._check_against(agreed)
+        if self.wanted is not None and self.wanted < self._state.last_applied:
             self.wanted = None  # a snapshot has skipped that index
-        if asked is None:
-            return
+        if asked is not None:
+            self._on_asked(leader, asked)
+
+    def _own_digest(self, index: int) -> bytes | None:
+        """Return this node's digest at an index, or None if it was not computed or is no longer remembered."""
+        comparison = self._comparisons.get(index)
+        if comparison is None:
+            return None
+        return comparison.digests.get(self._state.address)
+
+    def _check_against(self, agreed: DigestAt) -> None:
+        """Follower: stop if this node had another digest than the majority (rule 2)."""
+        mine = self._own_digest(agreed.index)
+        if mine is not None and mine != agreed.digest:
+            self._stop(agreed.index, mine, agreed.digest)
+
+    def _on_asked(self, leader: str, asked: DigestAt) -> None:
+        """Follower: answer with this node's digest at the same index, now or when that entry is applied (rule 1)."""
+        applied = self._state.last_applied
         self.differing &= {leader}
         self._record(asked.index, leader, asked.digest)
-        if (known := self._comparisons[asked.index].digests.get(me)) is not None:
-            self.answer = DigestAt(asked.index, known)
+        mine = self._own_digest(asked.index)
+        if mine is not None:
+            self.answer = DigestAt(asked.index, mine)
         elif asked.index >= applied and self.wanted is None:
             self.wanted = asked.index
             if asked.index == applied:
@@ -223,9 +265,10 @@ class DigestComparison:
     # -- stopping -----------------------------------------------------------------------------------------------------
 
     def _stop(self, index: int, mine: bytes, right: bytes) -> None:
-        since = f". It was the same at entry {self._same_at} still" if self._same_at else ""
-        stop_diverged(
-            self._state,
+        finding = (
             f"its state at entry {index} of the log is not that of the majority (digest {mine.hex()} instead of "
-            f"{right.hex()}){since}",
+            f"{right.hex()})"
         )
+        if self._same_at:
+            finding += f". It was the same at entry {self._same_at} still"
+        stop_diverged(self._state, finding)

@@ -32,7 +32,8 @@ def stop_diverged(state: RaftState, finding: str) -> NoReturn:
         f"cluster's. To bring this node back, remove {address} from the cluster, then start it with a new directory "
         "and join="
     )
-    raise StorageError(f"{state.store.file.name}: {text}{leave_note(state.directory, text)}")
+    about_note = leave_note(state.directory, text)
+    raise StorageError(f"{state.store.file.name}: {text}{about_note}")
 
 
 def check_conflict(state: RaftState, index: int) -> None:
@@ -50,22 +51,29 @@ def check_snapshot(state: RaftState, machine: FSM, snapshot: LoadedState) -> Non
     if _is_of_another_founding(machine, snapshot):
         stop_diverged(state, "the leader's snapshot is from a cluster that was founded anew at the same addresses")
     index = state.last_applied
-    theirs = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW)).at(index)
-    if index and theirs not in (None, machine.term_ids.at(index)):
+    if index == 0:
+        return
+    their_term_ids = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW))
+    their_id = their_term_ids.at(index)
+    if their_id is not None and their_id != machine.term_ids.at(index):
         stop_diverged(state, f"the leader's snapshot lacks entry {index} of the log, which is committed here")
 
 
 def _is_of_another_founding(machine: FSM, snapshot: LoadedState) -> bool:
     """Whether the snapshot is certainly from another cluster. The term ids can't tell, because a cluster's first term
     has none."""
+    if machine.revision == 0:
+        return False  # this node has nothing to lose
     origin = machine.system_rows.encoded.get("identity")
-    if not machine.revision or origin in (None, snapshot.other_rows.get("identity")):
+    if origin is None or origin == snapshot.other_rows.get("identity"):
         return False
-    if machine.level >= min(snapshot.level, FINAL_ORIGIN_LEVEL) or snapshot.revision < machine.revision:
+    origin_is_final = machine.level >= FINAL_ORIGIN_LEVEL or machine.level >= snapshot.level
+    if origin_is_final or snapshot.revision < machine.revision:
         return True
     # The origin may just have been replaced. In that case, this node has every value that is old enough.
-    return any(
-        (own := machine.items.get(key)) is None or (own.revision, own.value) != (item.revision, item.value)
-        for key, item in snapshot.items.items()
-        if item.revision <= machine.revision
-    )
+    for key, item in snapshot.items.items():
+        if item.revision <= machine.revision:
+            own = machine.items.get(key)
+            if own is None or own.revision != item.revision or own.value != item.value:
+                return True
+    return False

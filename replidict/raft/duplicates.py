@@ -40,6 +40,7 @@ COPY_ADVICE = (
     "the other one, and set this directory aside. If the other one is gone, start this node with a new directory. "
     "Without discover=, remove the member from the cluster first, and use join="
 )
+"""What a process that stops as a duplicate tells its operator."""
 
 
 class Duplicates:
@@ -55,12 +56,15 @@ class Duplicates:
         """Return why a process that claims to be `peer` is refused, as (code, text), or None if it is accepted."""
         state = self._state
         links = self._links_to(peer, process.node_id)
-        if state.address not in links and all(link.process == process for link in links.values()):
+        is_connected_here = state.address in links
+        has_rival = any(link.process != process for link in links.values())
+        if not is_connected_here and not has_rival:  # rule 1
             return None
         if process not in peer.refused:
             peer.refused = [*peer.refused, process][-REFUSED_MAX:]
             self._links.changed = True
-        if any(process.process_id in link.outlived for link in links.values()):
+        was_outlived = any(process.process_id in link.outlived for link in links.values())
+        if was_outlived:
             state.warn(
                 f"processes of {peer.address}",
                 f"refused a second process of {peer.address}, because the first one is still running. Is it a copy of "
@@ -81,13 +85,22 @@ class Duplicates:
                 continue
             links = self._links_to(peer, peer.process.node_id)
             if self._has_lost(peer.process, links):
+                # Close the connection, and accept new ones again.
                 self._network.dropNode(peer.node)
                 self._network.addNode(peer.node)
-            elif not peer.challenged and not set(rivals := self._rivals(peer, links)).issubset(peer.outlived):
-                # Every release answers `MembersRequest`, whether or not it is the leader.
-                peer.challenged = self._outbox.ask(peer, MembersRequest, partial(self._on_answer, peer, rivals))
+            elif not peer.challenged:
+                self._challenge(peer, self._rivals(peer, links))
+
+    def _challenge(self, peer: Peer, rivals: list[str]) -> None:
+        """Ask a peer's process whether it is alive, unless it has outlived all these rivals already (rule 2)."""
+        if all(rival in peer.outlived for rival in rivals):
+            return
+        on_answer = partial(self._on_answer, peer, rivals)
+        # Every release answers `MembersRequest`, whether or not it is the leader.
+        peer.challenged = self._outbox.ask(peer, MembersRequest, on_answer)
 
     def _on_answer(self, peer: Peer, rivals: list[str], answer: MembersReply | None) -> None:
+        """Record that the peer's process has outlived these rivals, unless the request was lost."""
         peer.challenged = False
         self._links.changed = True
         if answer is not None:
@@ -120,12 +133,13 @@ class Duplicates:
         """Whether another process is known to have outlived the start of this one, and wins against it (rule 4)."""
 
         def rank(candidate: Process) -> tuple[bool, str]:
+            """The winner sorts first: the one that most members accept, or else the older one, whose id is lower."""
             accepted_by = sum(link.process == candidate for link in links.values())
-            return 2 * accepted_by <= len(self._state.peers), candidate.process_id
+            has_majority = 2 * accepted_by > len(self._state.peers)
+            return not has_majority, candidate.process_id
 
-        return any(
-            process.process_id in link.outlived and rank(link.process) < rank(process) for link in links.values()
-        )
+        survivors = [link.process for link in links.values() if process.process_id in link.outlived]
+        return any(rank(survivor) < rank(process) for survivor in survivors)
 
     def stop(self, witness: str, why: str) -> NoReturn:
         """Raise `StorageError`, because a member has found that this process is a duplicate (rule 3), or runs on an

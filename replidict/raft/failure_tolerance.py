@@ -37,15 +37,15 @@ class FailureTolerance:
     def tick(self) -> None:
         """Leader: count again, a few times per heartbeat at most."""
         state = self._state
-        now = self._state.clock()
+        now = state.clock()
         if not state.is_leader:
             return
-        if self._term != state.term:
+        if self._term != state.term:  # this node has just become the leader
             self._term = state.term
             self._required_next = max(state.commit_index, 1)
             self._noted_at = -inf
             self._counted_at = -inf
-        if now - self._noted_at >= state.options.election_timeout:
+        if now - self._noted_at >= state.options.election_timeout:  # raise the bar for keeping up
             self._required = self._required_next
             self._required_next = state.commit_index
             self._noted_at = now
@@ -56,28 +56,44 @@ class FailureTolerance:
 
     def current(self) -> int:
         """Return how many more voters can be lost, as far as this node knows (rule 1). Thread-safe."""
+        if self._state.is_leader:
+            return self._count()
+        return self._as_reported()
+
+    def _count(self) -> int:
+        """Leader: count from the health of the voters."""
         state = self._state
-        if state.is_leader:
-            healthy = {peer.address for peer in list(state.peers.values()) if self._is_healthy(peer)}
-            own = {state.address} if self._has_room else set()
-            return tolerated(state.members.voters, healthy | own, self._links.down())
+        healthy = {peer.address for peer in list(state.peers.values()) if self._is_healthy(peer)}
+        if self._has_room:
+            healthy.add(state.address)
+        return tolerated(state.members.voters, healthy, self._links.down())
+
+    def _as_reported(self) -> int:
+        """Follower: return the leader's count, or less if the leader has reported a lost connection since."""
+        state = self._state
         leader = state.leading_peer
         counted = state.failure_tolerance
-        if leader is None or (report := leader.report) is None:
+        if leader is None:
             return 0
-        # The leader reports a lost connection before its next count.
-        at_most = tolerated(state.members.voters, {leader.address, *report.links}, self._links.down())
-        return at_most if counted is None else min(counted, at_most)
+        report = leader.report
+        if report is None:
+            return 0
+        connected = {leader.address, *report.links}
+        at_most = tolerated(state.members.voters, connected, self._links.down())
+        if counted is None:
+            return at_most
+        return min(counted, at_most)
 
     def _is_healthy(self, peer: Peer) -> bool:
-        """Rule 2. A peer that has just connected is `probing` until it has answered."""
+        """Whether a peer could help to commit the next write (rule 2)."""
         state = self._state
-        answers = (
-            peer.connected
-            and not peer.progress.probing
-            and state.clock() - peer.heard_at < state.options.election_timeout
-        )
-        return answers and peer.progress.match_index >= self._required and not (peer.disk_full or peer.closing)
+        if not peer.connected or peer.disk_full or peer.closing:
+            return False
+        if peer.progress.probing:
+            return False  # it has just connected, or lacks entries
+        answers = state.clock() - peer.heard_at < state.options.election_timeout
+        keeps_up = peer.progress.match_index >= self._required
+        return answers and keeps_up
 
 
 def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:
@@ -85,6 +101,14 @@ def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Coll
     each member has no connection."""
     up = voters & healthy
     majority = len(voters) // 2 + 1
-    reaches = sorted((len(up.difference(down.get(voter, ()))) for voter in up), reverse=True)
-    # If the best connected voters are lost first, the next one has to be elected without them.
-    return max((lost for lost, reach in enumerate(reaches) if reach - lost >= majority), default=0)
+    reaches = []  # how many healthy voters each one is connected to, including itself
+    for voter in up:
+        reachable = up.difference(down.get(voter, ()))
+        reaches.append(len(reachable))
+    reaches.sort(reverse=True)
+    # At worst, the best connected voters are lost first. The next one must then reach a majority without them.
+    most_lost = 0
+    for lost, reach in enumerate(reaches):
+        if reach - lost >= majority:
+            most_lost = lost
+    return most_lost

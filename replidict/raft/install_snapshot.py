@@ -52,16 +52,25 @@ from replidict.storage.snapshot import Snapshot
 logger = Logger(__name__)
 
 PIECE_BYTES = 256 * 1024
+"""How many bytes of a snapshot one message contains."""
+
 WINDOW_PIECES = 4
+"""How many pieces may be in flight to one follower."""
+
 RETRY_PAUSE = 5.0
 """The retry delay after an I/O error, in seconds. It applies both to creating a snapshot and to requesting one."""
+
 OUTGOING = "outgoing.snapshot"
+"""The name of the file that a leader sends."""
+
 INCOMING = "incoming.snapshot"
+"""The name of the file that a follower receives."""
+
 SNAPSHOT = "who gets a snapshot"
+"""The key in `Store.wanted_after` under which the leader keeps its log for the followers that get a snapshot."""
+
 GIVE_UP_AFTER = 20
-"""How long a disconnected peer can delay the compaction of the log, in election timeouts. If creating and sending the
-snapshot took longer, that duration is the limit instead, because the follower may just be busy installing the
-snapshot."""
+"""For how many election timeouts a disconnected peer can delay the compaction of the log, at least."""
 
 CATCH_UP = 4
 """While the leader keeps the log for a follower, the log may exceed its usual size by at most this many times the size
@@ -95,17 +104,20 @@ class InstallSnapshot:
         self._restart = restart
         self._background = background
         self._directory = state.directory
+        self._retry_at = -inf  # when to try again after a failure
+        # Leader:
         self._making: Call[Snapshot] | None = None
         self._began = 0.0  # when the leader began to create the current snapshot
         self._current: Snapshot | None = None
         self._checked = False  # whether the leader has checked the rows of the current snapshot
         self._suspect = False  # whether it must check those of the next one (rule 6)
         self._file: BinaryIO | None = None
-        self._retry_at = -inf  # when to try again after a failure
+        # Follower:
         self._incoming: _Incoming | None = None
         # The leader and the latest piece that it sent. Set only while waiting to retry after an I/O error (rule 5).
         self._postponed: tuple[Peer, SnapshotPiece] | None = None
         self.installed = 0
+        """How many snapshots this node has installed."""
         tidy(self._directory)
 
     # -- leader -----------------------------------------------------------------------------------------------------
@@ -123,20 +135,24 @@ class InstallSnapshot:
         self._send_pieces(peer)
 
     def _make(self) -> None:
+        """Start creating a snapshot in the background, unless that has begun already or has just failed."""
         if self._making is not None or self._state.clock() < self._retry_at:
             return
         self._drop_current()
         store = self._state.store
         store.wanted_after[SNAPSHOT] = store.applied.index
-        store.measure(store.file.used_bytes() // 2)  # the history gives way
+        expected_size = store.file.used_bytes() // 2
+        store.measure(expected_size)  # deletes old history if the disk is tight
         target = self._directory / OUTGOING
         self._began = self._state.clock()
-        self._making = self._background.submit(partial(snapshot.create, checked=self._suspect), store.file.uri, target)
+        create = partial(snapshot.create, checked=self._suspect)
+        self._making = self._background.submit(create, store.file.uri, target)
 
     @property
     def under_way(self) -> bool:
         """Whether a snapshot is being created, sent, received or checked."""
-        return (self._making or self._current or self._incoming or self._postponed) is not None
+        stages = (self._making, self._current, self._incoming, self._postponed)
+        return any(stage is not None for stage in stages)
 
     def tick(self) -> None:
         """Process snapshots that were created or checked in the background. A leader deletes its snapshot when no
@@ -147,15 +163,10 @@ class InstallSnapshot:
             self._making = None
             self._take(made)
         if self._current is not None:
-            store = state.store
-            if not self._wanted():
+            if self._wanted():
+                self._limit_kept_log(self._current)
+            else:
                 self._drop_current()
-            elif SNAPSHOT in store.wanted_after:  # rule 2
-                if state.log.bytes > log.LOG_RETAIN_BYTES + CATCH_UP * self._current.size:
-                    del store.wanted_after[SNAPSHOT]
-                elif not store.has_room():
-                    del store.wanted_after[SNAPSHOT]
-                    store.tidy()
         incoming = self._incoming
         if incoming is not None and incoming.checking is not None and incoming.checking.done():
             self._incoming = None
@@ -165,7 +176,19 @@ class InstallSnapshot:
             self._postponed = None
             self._answer(peer, message)
 
+    def _limit_kept_log(self, current: Snapshot) -> None:
+        """Stop keeping the entries after the snapshot if they have grown too large, or the disk is full (rule 2)."""
+        store = self._state.store
+        if SNAPSHOT not in store.wanted_after:
+            return
+        if store.log.bytes > log.LOG_RETAIN_BYTES + CATCH_UP * current.size:
+            del store.wanted_after[SNAPSHOT]
+        elif not store.has_room():
+            del store.wanted_after[SNAPSHOT]
+            store.tidy()
+
     def _take(self, made: Call[Snapshot]) -> None:
+        """Make the snapshot that was just created the current one, and open its file."""
         try:
             self._current = made.result()
             self._checked = self._suspect
@@ -184,11 +207,11 @@ class InstallSnapshot:
         for peer in state.peers.values():
             peer.progress.snapshot_sending = None
         self._retry_at = state.clock() + RETRY_PAUSE
-        start = state.log.start.index
-        needed = ", ".join(sorted(peer.address for peer in state.peers.values() if peer.progress.next_index <= start))
+        waiting = [peer.address for peer in state.peers.values() if peer.progress.next_index <= state.log.start.index]
+        who = ", ".join(sorted(waiting)) or "a follower"
         state.warn(
             "snapshots",
-            f"{needed or 'a follower'} needs a snapshot, which could not be made or read: {error}. This node goes on, "
+            f"{who} needs a snapshot, which could not be made or read: {error}. This node goes on, "
             f"and tries again every {RETRY_PAUSE:g} s: see to its directory {self._directory}",
             logging.ERROR,
         )
@@ -196,15 +219,26 @@ class InstallSnapshot:
     def _wanted(self) -> bool:
         """Whether a follower still needs the snapshot, or the entries after it (rule 2)."""
         state = self._state
-        now = state.clock()
-        least = GIVE_UP_AFTER * state.options.election_timeout
-        return state.is_leader and any(
-            (peer.progress.snapshot_sending is not None or peer.progress.next_index <= state.commit_index)
-            and (peer.connected or now - peer.heard_at <= max(least, peer.heard_at - self._began))
-            for peer in state.peers.values()
-        )
+        if not state.is_leader:
+            return False
+        for peer in state.peers.values():
+            is_behind = peer.progress.snapshot_sending is not None or peer.progress.next_index <= state.commit_index
+            if is_behind and not self._has_given_up_on(peer):
+                return True
+        return False
+
+    def _has_given_up_on(self, peer: Peer) -> bool:
+        """Whether a peer has been disconnected for too long. It may just be busy installing the snapshot, so it gets
+        at least as much time as creating and sending the snapshot took."""
+        if peer.connected:
+            return False
+        state = self._state
+        time_to_send = peer.heard_at - self._began
+        patience = max(GIVE_UP_AFTER * state.options.election_timeout, time_to_send)
+        return state.clock() - peer.heard_at > patience
 
     def _drop_current(self) -> None:
+        """Delete the current snapshot, and stop keeping the log for it."""
         self._state.store.wanted_after.pop(SNAPSHOT, None)
         if self._file is not None:
             self._file.close()
@@ -226,31 +260,33 @@ class InstallSnapshot:
             self._send_pieces(peer)
 
     def _send_pieces(self, peer: Peer) -> None:
+        """Send a peer the next pieces of the snapshot, as far as its window allows (rule 1)."""
         current = self._current
         file = self._file
-        state = self._state
-        if current is None or file is None or peer.progress.snapshot_sending != _name(current):
-            peer.progress.snapshot_sending = None
+        progress = peer.progress
+        if current is None or file is None or progress.snapshot_sending != _name(current):
+            progress.snapshot_sending = None  # the snapshot that it was getting has been dropped
             return
-        while (
-            peer.progress.snapshot_offset < current.size
-            and peer.progress.snapshot_offset - peer.progress.snapshot_acked < WINDOW_PIECES * PIECE_BYTES
-        ):
+        window_end = min(progress.snapshot_acked + WINDOW_PIECES * PIECE_BYTES, current.size)
+        while progress.snapshot_offset < window_end:
             try:
-                file.seek(peer.progress.snapshot_offset)
-                data = file.read(PIECE_BYTES)
-                if not data:
-                    raise OSError("it has become shorter")
+                data = _read_piece(file, progress.snapshot_offset)
             except OSError as error:
                 self._failed(error)
                 return
             piece = SnapshotPiece(
-                state.term, current.index, current.term, _name(current), current.size, current.sha256,
-                peer.progress.snapshot_offset, data,
-            )  # fmt: skip
+                term=self._state.term,
+                last_index=current.index,
+                last_term=current.term,
+                snapshot_id=_name(current),
+                total_bytes=current.size,
+                sha256=current.sha256,
+                offset=progress.snapshot_offset,
+                data=data,
+            )
             if not self._outbox.send(peer, piece):
-                break
-            peer.progress.snapshot_offset += len(data)
+                return
+            progress.snapshot_offset += len(data)
 
     def on_snapshot_reply(self, peer: Peer, message: SnapshotReply) -> None:
         """Leader: handle a reply saying that the follower has stored a piece, is missing an earlier one, or has
@@ -260,33 +296,32 @@ class InstallSnapshot:
         if not state.is_leader or message.term != state.term:
             return
         peer.heard_at = state.clock()
-        if message.snapshot_id != peer.progress.snapshot_sending:
+        progress = peer.progress
+        if message.snapshot_id != progress.snapshot_sending:
             return
         if message.installed:
             if message.last_index > state.log.last_index:
                 return  # this leader can't have sent that snapshot
-            peer.progress.snapshot_sending = None
-            peer.progress.acknowledged(message.last_index)
-            peer.progress.probe(peer.progress.match_index + 1)
+            progress.snapshot_sending = None
+            progress.acknowledged(message.last_index)
+            progress.probe(progress.match_index + 1)
             return
-        if not message.offset and self._replace_discarded(peer):
+        starts_over = message.offset == 0
+        if starts_over and self._replace_discarded(peer):
             return
-        if message.offset < peer.progress.snapshot_acked or not message.offset:
-            # continue at the offset that the follower asks for
-            peer.progress.snapshot_offset = message.offset
-        peer.progress.snapshot_acked = message.offset
+        if starts_over or message.offset < progress.snapshot_acked:
+            progress.snapshot_offset = message.offset  # go back to where the follower asks to continue
+        progress.snapshot_acked = message.offset
         self._send_pieces(peer)
 
     def _replace_discarded(self, peer: Peer) -> bool:
         """Called when a peer asks for the snapshot from its beginning. If the peer has discarded the whole file, drop
         the snapshot, so that the next one is checked (rule 6). Returns whether it was dropped."""
         current = self._current
-        if (
-            current is None
-            or peer.progress.snapshot_sending != _name(current)
-            or peer.progress.snapshot_offset < current.size
-        ):
+        if current is None or peer.progress.snapshot_sending != _name(current):
             return False
+        if peer.progress.snapshot_offset < current.size:
+            return False  # the peer never had the whole file, so it has not checked it
         receivers = [each for each in self._state.peers.values() if each.progress.snapshot_sending is not None]
         if self._checked and len(receivers) > 1:
             return False  # one follower with a bad disk must not make the others start over again and again
@@ -302,7 +337,9 @@ class InstallSnapshot:
     def received(self) -> tuple[int, int] | None:
         """How many bytes of a snapshot have arrived and how many it has, or None if there is none. Thread-safe."""
         incoming = self._incoming
-        return None if incoming is None else (incoming.offset, incoming.message.total_bytes)
+        if incoming is None:
+            return None
+        return incoming.offset, incoming.message.total_bytes
 
     def on_snapshot_piece(self, peer: Peer, message: SnapshotPiece) -> None:
         """Follower: handle a piece of a snapshot (figure 13, InstallSnapshot)."""
@@ -326,25 +363,31 @@ class InstallSnapshot:
         incoming = self._incoming
         if incoming is None or incoming.message.snapshot_id != message.snapshot_id:
             if message.offset != 0:
-                self._answer(peer, message)
+                self._answer(peer, message)  # ask for the beginning
                 return
-            self.forget_incoming()
-            self._state.store.measure(message.total_bytes)  # the history gives way
-            spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
-            incoming = _Incoming(peer, message, self._directory / INCOMING)
-            self._incoming = incoming
+            incoming = self._begin_receiving(peer, message)
         incoming.peer = peer
         if incoming.checking is not None:
             return  # the file is complete; the answer is sent once the snapshot is installed
         if message.offset == incoming.offset:
             incoming.take(message.data)
             if incoming.offset >= message.total_bytes:
-                incoming.file.close()
-                incoming.checking = self._background.submit(
-                    snapshot.load, incoming.path, no_progress, Item, self._machine
-                )
+                self._begin_checking(incoming)
                 return
         self._answer(peer, message, offset=incoming.offset)
+
+    def _begin_receiving(self, peer: Peer, message: SnapshotPiece) -> _Incoming:
+        """Create the file for a new snapshot. Raises `OSError` if there is no space for it."""
+        self.forget_incoming()
+        self._state.store.measure(message.total_bytes)  # deletes old history if the disk is tight
+        spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
+        self._incoming = _Incoming(peer, message, self._directory / INCOMING)
+        return self._incoming
+
+    def _begin_checking(self, incoming: _Incoming) -> None:
+        """Check and load the complete file in the background (rule 3). `tick` installs the result."""
+        incoming.file.close()
+        incoming.checking = self._background.submit(snapshot.load, incoming.path, no_progress, Item, self._machine)
 
     def _postpone(self, peer: Peer, message: SnapshotPiece, error: BaseException) -> None:
         """Discard the pieces received so far, and request the snapshot again later (rule 5)."""
@@ -364,7 +407,8 @@ class InstallSnapshot:
         """Whether the log already has the snapshot's last entry (figure 13, rule 6). If so, mark the entries up to that
         one as committed."""
         state = self._state
-        if index > state.last_applied and state.log.term_at(index) != term:
+        has_entry = index <= state.last_applied or state.log.term_at(index) == term
+        if not has_entry:
             return False
         if index > state.commit_index:
             self._outbox.commit_and_send()  # the entry must be on disk before it counts as committed
@@ -372,12 +416,13 @@ class InstallSnapshot:
         return True
 
     def _install(self, incoming: _Incoming) -> None:
+        """Install a snapshot whose check has ended, and answer the leader. If it is damaged, request it again."""
         state = self._state
         message = incoming.message
         peer = incoming.peer
         assert incoming.checking is not None
         error = incoming.checking.exception()
-        if error is not None and not (isinstance(error, StorageError) and is_damage(error.__cause__ or error)):
+        if error is not None and not _is_damaged_file(error):
             self._postpone(peer, message, error)
             return
         try:
@@ -402,10 +447,9 @@ class InstallSnapshot:
         self._answer(peer, message, installed=True)
 
     def _answer(self, peer: Peer, message: SnapshotPiece, *, offset: int = 0, installed: bool = False) -> None:
-        state = self._state
-        self._outbox.send_after_commit(
-            peer, SnapshotReply(state.term, message.snapshot_id, offset, installed, message.last_index)
-        )
+        """Tell the leader at which offset to continue, or that the snapshot is installed."""
+        reply = SnapshotReply(self._state.term, message.snapshot_id, offset, installed, message.last_index)
+        self._outbox.send_after_commit(peer, reply)
 
     def forget_incoming(self) -> None:
         """Stop receiving the current snapshot, if any."""
@@ -415,9 +459,9 @@ class InstallSnapshot:
 
     def close(self) -> None:
         """Close and remove all snapshot files. If that fails, they are removed the next time the node starts."""
-        for let_go in (self.forget_incoming, self._drop_current, partial(tidy, self._directory)):
+        for clean_up in (self.forget_incoming, self._drop_current, partial(tidy, self._directory)):
             try:
-                let_go()
+                clean_up()
             except OSError as error:
                 logger.warning("%s: could not remove a snapshot: %s", self._state.own_address, error)
 
@@ -431,14 +475,30 @@ class _Incoming:
         self.path = path
         # Unbuffered, so that `write` raises I/O errors.
         self.file = open(path, "wb", buffering=0, opener=private)  # noqa: SIM115 -- closed by `InstallSnapshot`
-        self.offset = 0
+        self.offset = 0  # how many bytes have arrived
         self.checking: Call[tuple[Snapshot, LoadedState]] | None = None
 
     def take(self, data: bytes) -> None:
+        """Append a piece to the file."""
         rest = memoryview(data)
         while rest:
-            rest = rest[self.file.write(rest) :]
+            written = self.file.write(rest)
+            rest = rest[written:]
         self.offset += len(data)
+
+
+def _read_piece(file: BinaryIO, offset: int) -> bytes:
+    """Return the piece of a snapshot that begins at `offset`. Raises `OSError` if it can't be read."""
+    file.seek(offset)
+    data = file.read(PIECE_BYTES)
+    if not data:
+        raise OSError("it has become shorter")
+    return data
+
+
+def _is_damaged_file(error: BaseException) -> bool:
+    """Whether a check has failed because of the file's content, and not because of this node's disk or memory."""
+    return isinstance(error, StorageError) and is_damage(error.__cause__ or error)
 
 
 def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotPiece) -> LoadedState:
@@ -451,4 +511,5 @@ def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotPiece
 
 
 def _name(made: Snapshot) -> str:
+    """Return the id by which the messages refer to a snapshot."""
     return f"{made.index}-{made.term}-{made.sha256[:8].hex()}"

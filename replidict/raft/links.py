@@ -46,7 +46,11 @@ class Links:
         peer.report = message
         self.changed = True
         for address, process_id in message.closing.items():
-            if (other := self._state.peers.get(address)) is not None and other.process.process_id in ("", process_id):
+            other = self._state.peers.get(address)
+            if other is None:
+                continue
+            known_id = other.process.process_id  # empty if this node has never been connected to that member
+            if not known_id or known_id == process_id:
                 other.closing = True
 
     def tick(self) -> None:
@@ -56,8 +60,15 @@ class Links:
             return
         self.changed = False
         self._reported_leader = state.leader
+        report = self._own_report()
+        for peer in state.peers.values():
+            if peer.connected and peer.report_sent != report:
+                self._send(peer, report)
+
+    def _own_report(self) -> LinksAre:
+        state = self._state
         peers = state.peers.values()
-        report = LinksAre(
+        return LinksAre(
             term=state.term,
             leader=state.leader,
             links={
@@ -71,31 +82,44 @@ class Links:
             closing={peer.address: peer.process.process_id for peer in peers if peer.closing},
             max_dict_bytes=state.options.max_dict_bytes or 0,
         )
-        for peer in peers:
-            if peer.connected and peer.report_sent != report:
-                hold = "" if peer.release is None else self.level_holds.get(peer.release.level, "")
-                if self._outbox.send(peer, replace(report, level_hold=hold)):
-                    peer.report_sent = report
-                else:
-                    self.changed = True
+
+    def _send(self, peer: Peer, report: LinksAre) -> None:
+        """Send a report, with the reason why this node holds the peer's own feature level, if it does."""
+        hold = ""
+        if peer.release is not None:
+            hold = self.level_holds.get(peer.release.level, "")
+        if self._outbox.send(peer, replace(report, level_hold=hold)):
+            peer.report_sent = report
+        else:
+            self.changed = True  # try again in the next step
 
     def down(self) -> dict[str, list[str]]:
         """Return, for each member, the members to which it is known to have no connection. Thread-safe."""
         state = self._state
         peers = list(state.peers.values())
         members = sorted(state.members.all)
-        connected = {peer.address: set(report.links) for peer in peers if (report := peer.report) is not None}
-        connected[state.address] = {peer.address for peer in peers if peer.connected}
+        connected = {state.address: {peer.address for peer in peers if peer.connected}}
+        for peer in peers:
+            if report := peer.report:
+                connected[peer.address] = set(report.links)
 
-        def misses(one: str, other: str) -> bool:
+        def reports_no_link(one: str, other: str) -> bool:
             return one != other and one in connected and other not in connected[one]
 
-        return {one: [other for other in members if misses(one, other) or misses(other, one)] for one in members}
+        down = {}
+        for one in members:
+            down[one] = [other for other in members if reports_no_link(one, other) or reports_no_link(other, one)]
+        return down
 
     def unreachable_leader(self) -> str | None:
         """Return the leader that other members follow, if this node has no connection to it. Thread-safe."""
         state = self._state
         peers = list(state.peers.values())
-        missing = {peer.address for peer in peers if not peer.connected}
-        reports = [report for peer in peers if (report := peer.report) is not None and report.term >= state.term]
-        return next((each.leader for each in reports if each.leader in missing & each.links.keys()), None)
+        unreachable = {peer.address for peer in peers if not peer.connected}
+        for peer in peers:
+            report = peer.report
+            if report is None or report.term < state.term:
+                continue
+            if report.leader in unreachable and report.leader in report.links:
+                return report.leader
+        return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -71,6 +71,17 @@ class TransportInterface(Protocol):
         """Close everything. Idempotent."""
 
 
+class _OpenRequest(NamedTuple):
+    """A request that a peer has not answered yet."""
+
+    peer: Peer
+    connection: int
+    """The value of `Peer.connections` when the request was sent."""
+    answer: Callable[[Any], None]
+    as_leader: bool
+    """Whether the peer was asked because it is the leader."""
+
+
 class Outbox:
     """Sends messages to peers."""
 
@@ -81,10 +92,8 @@ class Outbox:
         """The messages passed to `send_after_commit`, which wait for the next commit to disk."""
         # (peer, connection number, message) of each answer that did not fit into a send queue.
         self._unsent: list[tuple[Peer, int, Message]] = []
-        # Pending requests, as request id -> (peer, connection number, callback, whether the peer must be the leader).
-        # `_asked` is the most recent id.
-        self._waiting: dict[int, tuple[Peer, int, Callable[[Any], None], bool]] = {}
-        self._asked = 0
+        self._requests: dict[int, _OpenRequest] = {}  # by request id
+        self._last_request_id = 0
 
     def send(self, peer: Peer, message: Message) -> bool:
         """Send a message immediately. It must not depend on state that is not on disk yet. Returns False if the
@@ -94,32 +103,37 @@ class Outbox:
     def answer(self, peer: Peer, connection: int, message: Message) -> None:
         """Send an answer on the connection on which the request arrived (rule 2). If the send queue is full, the answer
         is sent later, because the peer does not repeat its request."""
-        if peer.connections == connection and peer.connected and not self.send(peer, message):
+        if not peer.connected or peer.connections != connection:
+            return
+        if not self.send(peer, message):
             self._unsent.append((peer, connection, message))
 
     def retry_answers(self) -> None:
         """Retry the answers that did not fit into a send queue."""
         unsent = self._unsent
         self._unsent = []
-        for answer in unsent:
-            self.answer(*answer)
+        for peer, connection, message in unsent:
+            self.answer(peer, connection, message)
 
     def send_after_commit(self, peer: Peer, message: Message) -> None:
         """Send a message after the next commit to disk. If it is an acknowledgement, it is merged with an earlier one
         if possible (rule 3)."""
-        held = self.held
-        if type(message) is AppendReply and message.success:
-            for position, (other, earlier) in enumerate(held):
-                if other is peer and type(earlier) is AppendReply and earlier.success and earlier.term == message.term:
-                    del held[position]
-                    match_index = max(message.match_index, earlier.match_index)
-                    digest = message.digest or earlier.digest
-                    attentive = message.attentive or earlier.attentive
-                    message = msgspec.structs.replace(
-                        message, match_index=match_index, digest=digest, attentive=attentive
-                    )
-                    break
-        held.append((peer, message))
+        if self.held and type(message) is AppendReply and message.success:
+            message = self._merge_with_held(peer, message)
+        self.held.append((peer, message))
+
+    def _merge_with_held(self, peer: Peer, reply: AppendReply) -> AppendReply:
+        """If an acknowledgement to this peer in the same term is held, remove it. Returns one that stands for both."""
+        for position, (receiver, earlier) in enumerate(self.held):
+            if receiver is peer and type(earlier) is AppendReply and earlier.success and earlier.term == reply.term:
+                del self.held[position]
+                return msgspec.structs.replace(
+                    reply,
+                    match_index=max(reply.match_index, earlier.match_index),
+                    digest=reply.digest or earlier.digest,
+                    attentive=reply.attentive or earlier.attentive,
+                )
+        return reply
 
     def commit_and_send(self) -> None:
         """Commit all changes to disk, then send the held messages. Raises `StorageError` if the commit fails."""
@@ -149,10 +163,12 @@ class Outbox:
     ) -> bool:  # fmt: skip
         """Send a peer a request of type `kind`. `fields` are the fields that follow the request id. `answer` is
         called later with the reply, or with None if the request is lost. Returns False if the request can't be sent."""
-        self._asked += 1
-        if not self.send(peer, kind(self._state.term, self._asked, *fields)):
+        self._last_request_id += 1
+        request_id = self._last_request_id
+        message = kind(self._state.term, request_id, *fields)
+        if not self.send(peer, message):
             return False
-        self._waiting[self._asked] = (peer, peer.connections, answer, as_leader)
+        self._requests[request_id] = _OpenRequest(peer, peer.connections, answer, as_leader)
         return True
 
     def ask_leader(self, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object) -> bool:
@@ -162,21 +178,24 @@ class Outbox:
 
     def on_reply(self, peer: Peer, message: LeaderReply | LinksTried) -> None:
         """Pass a reply to the waiting caller."""
-        asked = self._waiting.get(message.request_id)
-        if asked is not None and asked[0] is peer:
-            del self._waiting[message.request_id]
-            asked[2](message)
+        request = self._requests.get(message.request_id)
+        if request is not None and request.peer is peer:
+            del self._requests[message.request_id]
+            request.answer(message)
 
     def take_lost(self) -> None:
         """Notify the callers of lost requests. A request is lost if the connection broke, or if it was for the leader
         and its recipient no longer leads."""
-        if not self._waiting:
+        if not self._requests:
             return
         leader = self._state.leading_peer
-        for number, (peer, connection, answer, as_leader) in list(self._waiting.items()):
-            if (as_leader and peer is not leader) or connection != peer.connections or not peer.connected:
-                del self._waiting[number]
-                answer(None)
+        for request_id, request in list(self._requests.items()):
+            peer = request.peer
+            connection_broke = not peer.connected or peer.connections != request.connection
+            leader_changed = request.as_leader and peer is not leader
+            if connection_broke or leader_changed:
+                del self._requests[request_id]
+                request.answer(None)
 
 
 # -- replicated log ---------------------------------------------------------------------------------------------------
@@ -209,7 +228,7 @@ class ReplicatedLog:
         """Append a command as an entry of the current term. Only the leader may call this."""
         state = self._state
         assert state.role is LEADER
-        if command[1:2] == cmd.TIMED:
+        if command[1:2] == cmd.TIMED:  # the second byte says what kind of command it is
             state.listener.before_timed_entry()
         command = self._stamp(command, state.term)
         self.extend([Entry(state.log.last_index + 1, state.term, command)])
@@ -219,6 +238,7 @@ class ReplicatedLog:
         state = self._state
         state.log.append(entries)
         for entry in entries:
+            # This is `cmd.is_configuration`, without the cost of a call for every entry.
             if entry.command[1:2] in cmd.CONFIGURATIONS and state.configurations.note([entry]):
                 self.follow_configuration()
 
@@ -234,15 +254,11 @@ class ReplicatedLog:
     def follow_configuration(self) -> None:
         """Update this node's name, its peers and their connections to match the configurations."""
         state = self._state
-        configurations = self._state.configurations
+        configurations = state.configurations
         state.address = configurations.own_name(state.store.member.identity.node_id) or state.address
         wanted = configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):
-            another = peer.node_id is not None and (
-                configurations.identity(address) not in (None, peer.node_id)
-                or configurations.name_of(peer.node_id) not in (None, address)
-            )
-            if another or address not in wanted:
+            if address not in wanted or self._has_changed_identity(peer):
                 del state.peers[address]
                 peer.on_disconnected()
                 self._network.dropNode(peer.node)
@@ -251,3 +267,12 @@ class ReplicatedLog:
             state.peers[address] = peer
             peer.reset(state.log.last_index + 1, state.clock())
             self._network.addNode(peer.node)
+
+    def _has_changed_identity(self, peer: Peer) -> bool:
+        """Whether the configurations have given a peer's name to another node, or another name to its node."""
+        if peer.node_id is None:
+            return False
+        configurations = self._state.configurations
+        name_has_other_node = configurations.identity(peer.address) not in (None, peer.node_id)
+        node_has_other_name = configurations.name_of(peer.node_id) not in (None, peer.address)
+        return name_has_other_node or node_has_other_name

@@ -181,8 +181,8 @@ class Reconfiguration:
         links: Links,
         on_newcomer: Callable[[str, str], str],
     ) -> None:
-        """`on_newcomer` is called with the address and id of a node that uses `discover` and asks to join at a member's
-        address. It returns why that node must ask again."""
+        """`on_newcomer` is called with a member's name, and the id of a node that uses `discover` and asks to join at
+        that member's address. It returns why that node must ask again."""
         self._on_newcomer = on_newcomer
         self._state = state
         self._outbox = outbox

@@ -39,7 +39,7 @@ from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
 from replidict.raft.handover import RETRY_AFTER
-from replidict.raft.peer import Health, Peer
+from replidict.raft.peer import DEFAULT_PRIORITY, Health, Peer
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
@@ -71,7 +71,9 @@ def is_gap(elapsed: float, options: Options) -> bool:
 
 def next_silence(silence: float, is_alive: bool, elapsed: float) -> float:
     """Return for how long a member has been silent, `elapsed` seconds after this node last looked."""
-    return 0.0 if is_alive else silence + elapsed
+    if is_alive:
+        return 0.0
+    return silence + elapsed
 
 
 def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
@@ -83,12 +85,14 @@ def decide(members: MemberSet, seen: Observations, options: Options, leader: str
     """Return the change that the leader should make next, or None. `seen` has every member, including the leader.
     `now` is the time on the leader's wall clock."""
     lost = silent_for(options.replace_after, seen)
-    if (state := members.autopilot) is None:
+    state = members.autopilot
+    if state is None:
         return adopt(members, seen, lost)
+    replace_after = max(options.replace_after, RECONNECT)
     return (
         record_arguments(members, state, seen)
         or change_voter_count(members, state, lost)
-        or Votes(members, state.voter_count, seen, leader, max(options.replace_after, RECONNECT), now).decide()
+        or Votes(members, state.voter_count, seen, leader, replace_after, now).decide()
         or forget(members, state, seen, silent_for(options.forget_after, seen))
     )
 
@@ -96,58 +100,82 @@ def decide(members: MemberSet, seen: Observations, options: Options, leader: str
 def adopt(members: MemberSet, seen: Observations, lost: frozenset[str]) -> Decision | None:
     """Put a `voter_count` into the configuration once all voters use `discover`. If they disagree, take the highest."""
     counts = [seen[address].voter_count or 0 for address in members.voters - lost]
-    if not all(counts):
-        return None
+    if 0 in counts:
+        return None  # that voter doesn't use `discover`, or is not connected
+    count = max(counts)
     discovering = {address: each.voter_count for address, each in sorted(seen.items()) if each.voter_count}
-    wanted = replace(members, autopilot=AutopilotState(max(counts), discovering))
-    return Decision(wanted, "voter_count", None, f"voter_count is {max(counts)}, because all voters use discover")
+    wanted = replace(members, autopilot=AutopilotState(count, discovering))
+    return Decision(wanted, "voter_count", None, f"voter_count is {count}, because all voters use discover")
 
 
 def record_arguments(members: MemberSet, state: AutopilotState, seen: Observations) -> Decision | None:
     """Record that a member was restarted with other arguments, so that later leaders know them even if it is down."""
-    for address, each in sorted(seen.items()):
-        if each.voter_count not in (None, state.discovering.get(address, 0)):
-            changed = state.with_member(address, each.voter_count or 0)
-            return Decision(replace(members, autopilot=changed if changed.discovering else None))
-        if not each.voter and address in members.standbys:
+    for address, member in sorted(seen.items()):
+        recorded_count = state.discovering.get(address, 0)
+        if member.voter_count is not None and member.voter_count != recorded_count:
+            changed = state.with_member(address, member.voter_count)
+            if not changed.discovering:  # no member uses `discover` any more (rule 6)
+                return Decision(replace(members, autopilot=None))
+            return Decision(replace(members, autopilot=changed))
+        if not member.voter and address in members.standbys:
             return Decision(replace(members, readers=members.readers | {address}))
     return None
 
 
 def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozenset[str]) -> Decision | None:
     """Change `voter_count` if all voters, and all other members that use `discover`, were given the same new value."""
-    counts = {state.discovering.get(address, 0) for address in (members.voters | state.discovering.keys()) - lost}
-    if len(counts) != 1 or (count := counts.pop()) in (0, state.voter_count):
+    with_a_say = (members.voters | state.discovering.keys()) - lost
+    counts = {state.discovering.get(address, 0) for address in with_a_say}
+    if len(counts) != 1:
+        return None  # they disagree
+    count = counts.pop()
+    if count == 0 or count == state.voter_count:
         return None
-    wanted = replace(members, autopilot=msgspec.structs.replace(state, voter_count=count))
+    changed = msgspec.structs.replace(state, voter_count=count)
+    wanted = replace(members, autopilot=changed)
     reason = f"voter_count is {count} instead of {state.voter_count}, because all members were started with {count}"
     return Decision(wanted, "voter_count", None, reason)
 
 
 def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: frozenset[str]) -> Decision | None:
     """Remove a member that is `gone`, has no vote and was started with `discover`. It may come back (rule 4)."""
-    address = min(gone & members.learners & state.discovering.keys() & members.node_ids.keys(), default=None)
-    if address is None:
+    forgettable = [address for address in gone & members.learners if _can_be_forgotten(members, state, address)]
+    if not forgettable:
         return None
+    address = min(forgettable)
     reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
     return Decision(_forgetting(members, state, address), "forgotten", address, reason)
 
 
+def _can_be_forgotten(members: MemberSet, state: AutopilotState, address: str) -> bool:
+    """Whether a member would find its way back: it uses `discover`, and its node id is known."""
+    return address in state.discovering and address in members.node_ids
+
+
 def _forgetting(members: MemberSet, state: AutopilotState, address: str) -> MemberSet:
-    record = Forgotten(address, members.node_ids[address], address in members.readers)
-    state = msgspec.structs.replace(state.without(address), forgotten=[*state.forgotten, record][-FORGOTTEN_MAX:])
-    return replace(members.without(address), autopilot=state)
+    """Return the configuration in which the member at `address` is forgotten (rule 4)."""
+    is_reader = address in members.readers
+    record = Forgotten(address, members.node_ids[address], is_reader)
+    forgotten = [*state.forgotten, record][-FORGOTTEN_MAX:]
+    changed = msgspec.structs.replace(state.without(address), forgotten=forgotten)
+    return replace(members.without(address), autopilot=changed)
 
 
 def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
     """Add a non-member that has called, if it is a forgotten member (rule 4)."""
-    if members.autopilot is None or (record := members.autopilot.find_forgotten(node_id)) is None:
+    if members.autopilot is None:
+        return None
+    record = members.autopilot.find_forgotten(node_id)
+    if record is None:
         return None
     address = record.address
+    readers = members.readers
+    if record.reader:
+        readers |= {address}
     wanted = replace(
         members,
         learners=members.learners | {address},
-        readers=members.readers | ({address} if record.reader else set()),
+        readers=readers,
         node_ids={**members.node_ids, address: node_id},
         autopilot=members.autopilot.with_member(address, voter_count),
     )
@@ -160,20 +188,27 @@ def is_gone(is_connected: bool, silence: float) -> bool:
 
 
 def replace_disk(members: MemberSet, address: str, node_id: str, reached: str, may_move: bool) -> Decision | None:
-    """Forget the member at `address` if the leader's call there has `reached` the node that wants to join (rule 5). If
-    the member could not come back at another address, remove it."""
+    """Make way for the node with this id, which wants to join at a member's address (rule 5).
+
+    `reached` is the id of the node that has answered the leader's call there. `may_move` says whether members can come
+    back at another address. If this one can, it is forgotten. Otherwise it is removed.
+    """
     if reached != node_id:
         return None
     cause = "because a node with an empty directory has taken over its address"
-    if (
-        may_move
-        and members.autopilot is not None
-        and address in members.autopilot.discovering
-        and address in members.node_ids
-    ):
-        wanted = _forgetting(members, members.autopilot, address)
+    state = members.autopilot
+    if may_move and state is not None and _can_be_forgotten(members, state, address):
+        wanted = _forgetting(members, state, address)
         return Decision(wanted, "replaced", address, f"{address} was forgotten, {cause}")
     return Decision(members.without(address), "replaced", address, f"{address} was removed, {cause}")
+
+
+def _is_loss(change: MemberChange, before: MemberSet) -> bool:
+    """Whether a change means that the cluster has lost a member, or a voter that has no successor yet."""
+    if change.action == "demoted":
+        has_successor = before.autopilot is not None and len(before.voters) > before.autopilot.voter_count
+        return not has_successor
+    return change.action in ("forgotten", "replaced")
 
 
 # -- autopilot --------------------------------------------------------------------------------------------------------
@@ -190,7 +225,15 @@ class _Callback:
     call: Call[str]
     began: float
     obstacle: str
-    """What the newcomer is told until a call reaches it."""
+    """What the newcomer is told until a call reaches it, as a sentence without its subject, the leader."""
+
+    def is_recent(self, now: float) -> bool:
+        """Whether the call's result still counts."""
+        return now < self.began + CALL_VALID
+
+    def may_be_repeated(self, now: float) -> bool:
+        """Whether the call has ended, and it is time for another one."""
+        return self.call.done() and now >= self.began + CALL_AGAIN
 
 
 class Autopilot:
@@ -216,7 +259,7 @@ class Autopilot:
         self._reconfiguration = reconfiguration
         self._level = level
         self.voter_count = voter_count or 0
-        self.voter = voter or not voter_count
+        self.voter = voter or not voter_count  # without `discover`, the configuration alone says who votes
         self._node_id_at = node_id_at
         self._wall_clock = wall_clock
         self._transfer = transfer
@@ -224,7 +267,7 @@ class Autopilot:
         self.zone = zone
         self.closing = False
         """Whether this node has told the members that it is closing."""
-        self._leader_knows = False
+        self._leader_knows = False  # that this node is closing
         self._check_at = -inf
         self._observed_at = -inf
         self._transfer_at = -inf
@@ -237,26 +280,40 @@ class Autopilot:
     def tick(self) -> None:
         """Count silence and make the next change, once per heartbeat and after each change. Only with `discover`."""
         state = self._state
-        if (not self.voter_count and state.members.autopilot is None) or (now := state.clock()) < self._check_at:
+        if not self.voter_count and state.members.autopilot is None:
+            return
+        now = state.clock()
+        if now < self._check_at:
             return
         self._check_at = now + state.options.heartbeat
         self._warn_of_own_state()
-        self._callbacks = {
-            address: each
-            for address, each in self._callbacks.items()
-            if now < each.began + CALL_VALID or not each.call.done()
-        }
+        self._drop_old_callbacks(now)
         self._note_commit_index(now)
-        if self._observe(now) and state.is_leader:
-            if self.closing and (heirs := self._heirs()):
-                self._hand_over(heirs, 2 * state.options.election_timeout)
-            seen = self._observations()
-            self._carry_out(decide(state.members, seen, state.options, state.address, self._wall_clock()))
+        if not self._sees_majority():
+            return  # this node is cut off, so it knows nothing about the others (rule 2)
+        self._observe(now)
+        if state.is_leader:
+            self._make_next_change()
+
+    def _drop_old_callbacks(self, now: float) -> None:
+        for address, callback in list(self._callbacks.items()):
+            if callback.call.done() and not callback.is_recent(now):
+                del self._callbacks[address]
+
+    def _make_next_change(self) -> None:
+        """Leader: hand over if this node is closing, and append the change that is due, if there is one."""
+        state = self._state
+        if self.closing:
+            self._hand_over(self._heirs(), pause=2 * state.options.election_timeout)
+        decision = decide(state.members, self._observations(), state.options, state.address, self._wall_clock())
+        self._carry_out(decision)
 
     def zones(self) -> dict[str, str]:
         """Return the zones that this node and its peers are known to have, by name. Thread-safe."""
         state = self._state
-        zones = {state.address: self.zone} | {peer.address: peer.zone for peer in list(state.peers.values())}
+        zones = {state.address: self.zone}
+        for peer in list(state.peers.values()):
+            zones[peer.address] = peer.zone
         return {address: zone for address, zone in zones.items() if zone}
 
     def check_soon(self) -> None:
@@ -272,15 +329,18 @@ class Autopilot:
             self._due = 0
             return
         commits.append((now, state.commit_index))
-        while commits[0][0] <= now - max(RECONNECT, state.options.election_timeout):
-            self._due = commits.popleft()[1]
+        long_ago = now - max(RECONNECT, state.options.election_timeout)
+        while True:
+            noted_at, commit_index = commits[0]
+            if noted_at > long_ago:
+                return  # at the latest, this is true of the pair that was just appended
+            self._due = commit_index
+            commits.popleft()
 
-    def _observe(self, now: float) -> bool:
-        """Update the silence and health of all peers. Returns False if this node is cut off from the majority."""
+    def _observe(self, now: float) -> None:
+        """Update the silence and health of all peers."""
         state = self._state
         elapsed = now - self._observed_at
-        if not self._sees_majority():
-            return False
         replace_after = max(state.options.replace_after, RECONNECT)
         for peer in state.peers.values():
             is_alive = self._is_alive(peer)
@@ -292,56 +352,80 @@ class Autopilot:
                 peer.silence = next_silence(peer.silence, is_alive, elapsed)
                 peer.health = next_health(peer.health, is_well, elapsed, replace_after)
         self._observed_at = now
-        return True
 
     def _sees_majority(self) -> bool:
         state = self._state
-        return state.members.is_majority(
-            [state.address, *(each.address for each in state.peers.values() if each.connected)]
-        )
+        return state.members.is_majority({state.address} | self._connected())
+
+    def _connected(self) -> set[str]:
+        return {peer.address for peer in self._state.peers.values() if peer.connected}
 
     def _is_alive(self, peer: Peer) -> bool:
         """Whether a member has shown any sign of life since this node last looked (rule 1)."""
         state = self._state
-        if peer.connected:
-            return not state.is_leader or peer.heard_at > self._observed_at - state.options.election_timeout
-        return any(other.report is not None and peer.address in other.report.links for other in state.peers.values())
+        if not peer.connected:
+            reports = [other.report for other in state.peers.values() if other.report is not None]
+            return any(peer.address in report.links for report in reports)
+        if state.is_leader:
+            return peer.heard_at > self._observed_at - state.options.election_timeout
+        return True  # a follower gets no answers from its peers, so the connection has to be enough
 
     def _observations(self) -> Observations:
+        """Leader: return what is known about each member, including this node."""
         state = self._state
         up_to_date = self._reconfiguration.up_to_date()
-        own = Place(self.zone, 1 if state.fitness is None else state.fitness.priority)
-        seen = {state.address: Observation(0.0, True, self.voter_count, place=own, closing=self.closing)}
-        reached = {peer.address for peer in state.peers.values() if peer.connected} & state.members.voters
+        connected_voters = self._connected() & state.members.voters
+        seen = {state.address: self._own_observation()}
         for address in state.members.all - {state.address}:
             peer = state.peers[address]
-            place = Place(peer.zone, 1 if peer.fitness is None else peer.fitness.priority)
-            is_linked = peer.report is not None and reached <= {address, *peer.report.links}
+            other_voters = connected_voters - {address}
+            reaches_them = peer.report is not None and other_voters <= peer.report.links.keys()
             seen[address] = Observation(
-                peer.silence, address in up_to_date, peer.voter_count, peer.voter, peer.health, place, peer.closing,
-                equipped=is_linked and not peer.disk_full,
-            )  # fmt: skip
+                silence=peer.silence,
+                up_to_date=address in up_to_date,
+                voter_count=peer.voter_count,
+                voter=peer.voter,
+                health=peer.health,
+                place=Place(peer.zone, peer.priority),
+                closing=peer.closing,
+                equipped=reaches_them and not peer.disk_full,
+            )
         return seen
+
+    def _own_observation(self) -> Observation:
+        fitness = self._state.fitness
+        priority = DEFAULT_PRIORITY if fitness is None else fitness.priority
+        place = Place(self.zone, priority)
+        return Observation(up_to_date=True, voter_count=self.voter_count, place=place, closing=self.closing)
 
     def _hand_over(self, heirs: frozenset[str], pause: float) -> None:
         """Leader: begin a transfer, unless one began less than `pause` seconds ago. Each attempt holds up writes."""
         now = self._state.clock()
-        if self._transfer.target is None and now >= self._transfer_at + pause and self._transfer.begin_among(heirs):
+        if self._transfer.target is not None or now < self._transfer_at + pause:
+            return
+        if self._transfer.begin_among(heirs):
             self._transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
         """Append the new configuration, if a change is possible now. Returns whether it was appended."""
         if decision is None or not self._state.is_leader or self._level() < AUTOPILOT_LEVEL:
             return False
-        wanted, action, address, reason = decision
-        if self._state.address not in wanted.voters:
-            self._hand_over(wanted.voters, RETRY_AFTER)
+        voters = decision.members.voters
+        if self._state.address not in voters:  # rule 3
+            self._hand_over(voters, RETRY_AFTER)
             return False
-        if action is not None and wanted.autopilot is not None:
-            change = MemberChange(self._state.log.last_index + 1, self._wall_clock(), action, address, reason)
-            changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
-            wanted = replace(wanted, autopilot=msgspec.structs.replace(wanted.autopilot, changes=changes))
-        return self._reconfiguration.try_change(wanted)
+        return self._reconfiguration.try_change(self._with_record(decision))
+
+    def _with_record(self, decision: Decision) -> MemberSet:
+        """Return the decision's configuration, with the decision added to its list of recent changes."""
+        wanted = decision.members
+        if decision.action is None or wanted.autopilot is None:
+            return wanted
+        index = self._state.log.last_index + 1
+        change = MemberChange(index, self._wall_clock(), decision.action, decision.address, decision.reason)
+        changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
+        autopilot = msgspec.structs.replace(wanted.autopilot, changes=changes)
+        return replace(wanted, autopilot=autopilot)
 
     # -- closing ------------------------------------------------------------------------------------------------------
 
@@ -356,20 +440,30 @@ class Autopilot:
             self.check_soon()
             self._announce()
             # The answer shows that the leader has read the announcement, which a closed socket might otherwise discard.
-            self._reconfiguration.ask_progress(lambda _: setattr(self, "_leader_knows", True))
-        return self._leader_knows and not (self._sees_majority() and self._is_needed(state.members.autopilot))
+            self._reconfiguration.ask_progress(self._on_leader_informed)
+        if not self._leader_knows:
+            return False
+        if not self._sees_majority():
+            return True  # nothing can be changed, so waiting would not help
+        return not self._is_needed(state.members.autopilot)
+
+    def _on_leader_informed(self, reply: object) -> None:
+        """Called when the leader has answered after the announcement, or when no leader can answer."""
+        self._leader_knows = True
 
     def _is_needed(self, autopilot: AutopilotState) -> bool:
         """Whether this node, which is closing, still has to hand over leadership or its vote."""
         state = self._state
-        members = self._state.members
-        if state.address not in members.voters | state.committed_members.voters:
+        members = state.members
+        if not state.may_be_voter:
             return False
-        if members.index > state.commit_index or (state.is_leader and self._heirs()):
+        if members.index > state.commit_index:
+            return True  # the change in progress may need its vote
+        if state.is_leader and self._heirs():
             return True
-        return bool(
-            self._staying() & (members.all if len(members.voters) > autopilot.voter_count else members.standbys)
-        )
+        if len(members.voters) > autopilot.voter_count:
+            return bool(self._staying() & members.all)  # it has a successor, and is about to be demoted
+        return bool(self._staying() & members.standbys)  # one of these can become its successor
 
     def _staying(self) -> frozenset[str]:
         """Return the peers that are running, and are not closing."""
@@ -378,10 +472,8 @@ class Autopilot:
 
     def _heirs(self) -> frozenset[str]:
         """Leader: return the voters to which this node could hand over before it stops."""
-        members = self._state.members
-        peers = self._state.peers
-        staying = self._staying()
-        voters = (peers[address] for address in staying & members.voters)
+        state = self._state
+        voters = [state.peers[address] for address in self._staying() & state.members.voters]
         return frozenset(peer.address for peer in voters if peer.connected and peer.health.is_well)
 
     # -- nodes that call ----------------------------------------------------------------------------------------------
@@ -389,64 +481,72 @@ class Autopilot:
     def on_non_member(self, node_id: str, voter_count: int) -> bool:
         """Leader: add a node that has called again if it was forgotten. Returns whether a change was made. If it can't
         be made now, it is made when the node calls again."""
-        return self._carry_out(take_back(self._state.members, node_id, voter_count))
+        decision = take_back(self._state.members, node_id, voter_count)
+        return self._carry_out(decision)
 
-    def on_newcomer(self, address: str, node_id: str) -> str:
-        """Leader: work towards removing the member at whose address a new node wants to join (rule 5). Returns why the
-        new node must ask again."""
+    def on_newcomer(self, name: str, node_id: str) -> str:
+        """Leader: work towards removing the member with this name, at whose address a new node wants to join (rule 5).
+        Returns why the new node must ask again."""
         state = self._state
-        now = self._state.clock()
-        peer = state.peers.get(address)
-        name = address
-        address = state.address_of(address)
+        now = state.clock()
+        peer = state.peers.get(name)
+        address = state.address_of(name)
         if peer is None or self._node_id_at is None or not is_gone(peer.connected, peer.silence):
             return (
                 f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it "
                 "once it has stopped. If both are meant to run, give each its own address"
             )
-        waiting = f"{address} is a member already, with another disk than this node's. The leader {state.own_address}"
+        preface = f"{address} is a member already, with another disk than this node's. The leader {state.own_address}"
         callback = self._callbacks.get(address)
-        if callback is not None and callback.call.done() and now < callback.began + CALL_VALID:
-            try:
-                decision = replace_disk(
-                    state.members, name, node_id, callback.call.result(), self._level() >= MOVING_LEVEL
-                )
-                callback.obstacle = f"{waiting} reaches a different node than this one at that address"
-            except ReplidictError as error:
-                decision = None
-                callback.obstacle = f"{waiting} replaces it once it can reach this node there: {error}"
+        if callback is None:
+            callback = _Callback(self._node_id_at(address), now, obstacle="is checking who runs at that address")
+            self._callbacks[address] = callback
+            return f"{preface} {callback.obstacle}"
+        if callback.call.done() and callback.is_recent(now):
+            decision = self._decide_after(callback, name, node_id)
             if decision is not None:
                 self._carry_out(decision)
-                return f"{waiting} removes that member first, for which a majority of the other voters must answer"
-        if callback is None or (callback.call.done() and now >= callback.began + CALL_AGAIN):
-            obstacle = f"{waiting} is checking who runs at that address" if callback is None else callback.obstacle
-            callback = _Callback(self._node_id_at(address), now, obstacle)
-            self._callbacks[address] = callback
-        return callback.obstacle
+                return f"{preface} removes that member first, for which a majority of the other voters must answer"
+        if callback.may_be_repeated(now):
+            self._callbacks[address] = _Callback(self._node_id_at(address), now, callback.obstacle)
+        return f"{preface} {callback.obstacle}"
+
+    def _decide_after(self, callback: _Callback, name: str, node_id: str) -> Decision | None:
+        """Return the change that makes way for the new node, if the call has reached it. Otherwise note why not."""
+        try:
+            reached = callback.call.result()
+        except ReplidictError as error:
+            callback.obstacle = f"replaces it once it can reach this node there: {error}"
+            return None
+        callback.obstacle = "reaches a different node than this one at that address"
+        may_move = self._level() >= MOVING_LEVEL
+        return replace_disk(self._state.members, name, node_id, reached, may_move)
 
     # -- logging ------------------------------------------------------------------------------------------------------
 
     def on_committed(self, members: MemberSet) -> None:
         """Log the automatic changes that are new in a committed configuration, and prepare for the next one."""
-        address = self._state.own_address
         before = self.logged
         if members.index <= before.index:
             return
         self.logged = members
         self.check_soon()  # a vote moves in two changes, and the second should follow at once
         if members.autopilot is None and before.autopilot is not None:
-            for peer in self._state.peers.values():
-                peer.silence = 0.0
-                peer.health = Health()  # they may not be counted any more
-            logger.warning("%s: no member uses discover any more, so all standbys become voters", address)
-        has_successor = before.autopilot is not None and len(before.voters) > before.autopilot.voter_count
-        losses = ("forgotten", "replaced") if has_successor else ("demoted", "forgotten", "replaced")
+            self._on_discover_dropped()
         for change in members.changes:
             if change.index > before.index:
-                level = logging.WARNING if change.action in losses else logging.INFO
-                logger.log(level, "%s: %s", address, self._state.with_addresses(change.reason))
+                level = logging.WARNING if _is_loss(change, before) else logging.INFO
+                logger.log(level, "%s: %s", self._state.own_address, self._state.with_addresses(change.reason))
+
+    def _on_discover_dropped(self) -> None:
+        """Forget the silence and health of the peers, which may no longer be updated."""
+        for peer in self._state.peers.values():
+            peer.silence = 0.0
+            peer.health = Health()
+        logger.warning("%s: no member uses discover any more, so all standbys become voters", self._state.own_address)
 
     def _warn_of_own_state(self) -> None:
+        """Warn if this node was forgotten, or if the cluster doesn't follow the arguments that it was started with."""
         state = self._state
         members = state.members
         if members.has_forgotten(state.store.member.identity.node_id):

@@ -67,6 +67,7 @@ class Join(NamedTuple):
 
 
 Round = Generator[Ask | Join, Any, None]
+"""One attempt to become a member. It yields each request, and is sent the result."""
 
 
 class Newcomer:
@@ -100,8 +101,8 @@ class Newcomer:
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
         self._found_in: dict[str, int] = {}  # the round in which each address last answered
         self._rounds = 0
-        self._joins = 0
-        self._deferred = 0
+        self._joins = 0  # how often this node has asked to join
+        self._deferred = 0  # in how many rounds it has left the founding to others (rule 8)
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
         self.in_conflict: list[str] = []
@@ -112,21 +113,36 @@ class Newcomer:
     def report(self) -> NodeReport:
         """Return this node's report."""
         promises = self._promises
-        known = {*self._listed, *(address for given in promises.given for address in given.founders)}
+        known = set(self._listed)
+        for founding in promises.given:
+            known.update(founding.founders)
+        withdrawn = promises.proposed  # all of this node's proposals, except for one that is in progress (rule 3)
+        if self._proposing:
+            withdrawn -= 1
         return NodeReport(
-            self._node_id, self._address, "", sorted(known), self._lookup_error, self._voter, self._voter_count,
-            promises, promises.proposed - self._proposing, *self._place,
-        )  # fmt: skip
+            node_id=self._node_id,
+            address=self._address,
+            cluster_id="",
+            known=sorted(known),
+            lookup_error=self._lookup_error,
+            voter=self._voter,
+            voter_count=self._voter_count,
+            promises=promises,
+            withdrawn=withdrawn,
+            zone=self._place.zone,
+            leader_priority=self._place.priority,
+        )
 
     def answer(self, founding: Founding | None) -> NodeReport:
         """Promise to a founding if the rules allow it. Returns this node's report, which lists its promises."""
         if founding is not None and founding not in self._promises.given:
-            self._release({founding.proposer: founding.number - 1})
+            self._release({founding.proposer: founding.number - 1})  # a proposal withdraws the earlier ones
             if may_promise(self.report(), founding):
                 self._store(given=[*self._promises.given, founding])
         return self.report()
 
     def _store(self, **changes: Any) -> None:
+        """Change these fields of the promises, on disk first."""
         promises = replace(self._promises, **changes)
         if promises != self._promises:
             self._save(promises)
@@ -145,21 +161,25 @@ class Newcomer:
         self._listed = listed
         self._lookup_error = lookup_error
         answers = yield from self._survey()
-        reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
+        reports = _reports_in(answers)
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
         self._release(withdrawn)
         self._note_clusters(answers)
-        self.in_conflict = list(self._clusters) if len(set(self._clusters.values())) > 1 else []
-        if self.in_conflict:
+        cluster_ids = set(self._clusters.values())
+        if len(cluster_ids) > 1:  # rule 7
+            self.in_conflict = list(self._clusters)
             self.waiting_for = f"an operator, because {two_clusters(self._clusters)}. This node joins neither"
-        elif (founded := self._founded(reports)) is not None:
-            self._enter(self._as_founder(founded))
-        elif members := [a for a, answer in answers.items() if isinstance(answer, NodeReport) and answer.cluster_id]:
+            return
+        self.in_conflict = []
+        if founding := self._founded(reports):
+            self._enter(self._as_founder(founding))
+        elif members := _members_in(answers):
             yield from self._join(members)
-        elif (obstacle := obstacle_to_founding(answers) or objection()) is not None:
+        elif obstacle := obstacle_to_founding(answers) or objection():
             self.waiting_for = obstacle
         else:
-            yield from self._propose(list(answers), {report.node_id: report for report in reports}, withdrawn)
+            nodes = {report.node_id: report for report in reports}
+            yield from self._propose(list(answers), nodes, withdrawn)
 
     def _survey(self) -> Generator[Ask, Answers, dict[str, NodeReport | str]]:
         """Ask every address that this node knows, and every address that the nodes there know (rule 1)."""
@@ -168,7 +188,8 @@ class Newcomer:
             if len(answers) + len(unasked) > ADDRESSES_MAX:
                 answers[unasked[0]] = f"not asked, because the nodes know more than {ADDRESSES_MAX} addresses"
                 break
-            answers |= yield Ask(unasked)
+            new_answers = yield Ask(unasked)
+            answers.update(new_answers)
         return answers
 
     def _note_clusters(self, answers: Answers) -> None:
@@ -179,26 +200,29 @@ class Newcomer:
             if isinstance(answer, NodeReport):
                 self._clusters[address] = answer.cluster_id
                 self._found_in[address] = self._rounds
-        self._found_in = {
-            address: found_in
-            for address, found_in in self._found_in.items()
-            if address in answers and self._clusters[address] and self._rounds - found_in <= SILENT_ROUNDS
-        }
-        self._clusters = {address: self._clusters[address] for address in self._found_in}
+        for address, found_in in list(self._found_in.items()):
+            is_member = bool(self._clusters[address])
+            is_recent = self._rounds - found_in <= SILENT_ROUNDS
+            if address not in answers or not is_member or not is_recent:
+                del self._clusters[address]
+                del self._found_in[address]
 
     def _founded(self, reports: list[NodeReport]) -> Founding | None:
         """Return the founding that names this node as a founder and has succeeded, if there is one (rule 4)."""
         given = self._promises.given
         for position, founding in enumerate(given):
+            later = given[position + 1 :]
             is_founder = self._node_id in founding.founders.values()
-            if is_founder and any(proves_success(report, founding, given[position + 1 :]) for report in reports):
+            if is_founder and any(proves_success(report, founding, later) for report in reports):
                 return founding
         return None
 
     def _as_founder(self, founding: Founding) -> InitialState:
+        """Return the state with which a founder of this cluster begins."""
         voters = sorted(founding.founders)
-        autopilot = AutopilotState(len(voters), dict.fromkeys(voters, len(voters)))
-        members = Members(0, voters, [], dict(founding.founders), autopilot=autopilot)
+        voter_count = len(voters)
+        autopilot = AutopilotState(voter_count, discovering=dict.fromkeys(voters, voter_count))
+        members = Members(index=0, voters=voters, learners=[], node_ids=dict(founding.founders), autopilot=autopilot)
         return InitialState(founding.cluster_id, self._node_id, members)
 
     def _join(self, members: list[str]) -> Round:
@@ -206,7 +230,7 @@ class Newcomer:
         member = members[self._joins % len(members)]
         self._store(joining=self._clusters[member])  # rule 6
         waiting_for = f"the cluster of {member} to admit this node"
-        if not self._joins:
+        if self._joins == 0:  # later attempts keep showing why the last one failed
             self.waiting_for = waiting_for
         self._joins += 1
         admitted = yield Join(member, self._clusters[member])
@@ -220,43 +244,61 @@ class Newcomer:
         if not self._voter:
             self.waiting_for = "the nodes that may vote to found the cluster"
             return
-        places = {node_id: Place(each.zone, each.leader_priority) for node_id, each in nodes.items() if each.voter}
+        places = {node_id: Place(node.zone, node.leader_priority) for node_id, node in nodes.items() if node.voter}
         count = wanted_voters(nodes.values())
         chosen = choose_voters([self._node_id], count, places)
         best = choose_voters([], count, places)
-        if self._deferred < DEFERRED_ROUNDS and weakness(chosen.values()) > weakness(best.values()):
+        is_badly_placed = weakness(chosen.values()) > weakness(best.values())
+        if is_badly_placed and self._deferred < DEFERRED_ROUNDS:  # rule 8
             self._deferred += 1
             self.waiting_for = "a node with a better zone or leader_priority to found the cluster"
             return
         founders = {nodes[node_id].address: node_id for node_id in chosen}
         number = self._promises.proposed + 1
         founding = Founding(self._new_cluster_id(), self._node_id, number, addresses, sorted(nodes), founders)
-        for report in nodes.values():
-            for other in outstanding(report.promises.given, withdrawn):
-                if not supersedes(founding, other):
-                    self.waiting_for = _unfinished(other, report, nodes)
-                    return
+        if obstacle := _earlier_founding(founding, nodes, withdrawn):
+            self.waiting_for = obstacle
+            return
         self._store(proposed=number)  # rule 3
         self._proposing = True
         try:
-            for node_id in founding.nodes:
-                address = nodes[node_id].address
-                answer = (
-                    self.answer(founding) if node_id == self._node_id else (yield Ask([address], founding))[address]
-                )
-                if not has_promised(answer, node_id, founding):
-                    self.waiting_for = f"{address} to agree to found the cluster"
-                    break
-            else:
-                self._enter(self._as_founder(founding))
+            yield from self._collect_promises(founding, nodes)
         finally:
             self._proposing = False
+
+    def _collect_promises(self, founding: Founding, nodes: dict[str, NodeReport]) -> Round:
+        """Ask one node after the other for its promise, and become a member if all of them give it (rule 2)."""
+        for node_id in founding.nodes:
+            address = nodes[node_id].address
+            answer: NodeReport | str
+            if node_id == self._node_id:
+                answer = self.answer(founding)
+            else:
+                answers = yield Ask([address], founding)
+                answer = answers[address]
+            if not has_promised(answer, node_id, founding):
+                self.waiting_for = f"{address} to agree to found the cluster"
+                return
+        self._enter(self._as_founder(founding))
+
+
+def _reports_in(answers: Answers) -> list[NodeReport]:
+    return [answer for answer in answers.values() if isinstance(answer, NodeReport)]
+
+
+def _members_in(answers: Answers) -> list[str]:
+    """Return the addresses at which a member of a cluster has answered."""
+    return [address for address, answer in answers.items() if isinstance(answer, NodeReport) and answer.cluster_id]
 
 
 def addresses_known_to(answers: Iterable[NodeReport | str]) -> set[str]:
     """Return the addresses that the nodes without a cluster know, including their own."""
-    empty = [answer for answer in answers if isinstance(answer, NodeReport) and not answer.cluster_id]
-    return {address for report in empty for address in (report.address, *report.known)}
+    addresses = set()
+    for answer in answers:
+        if isinstance(answer, NodeReport) and not answer.cluster_id:
+            addresses.add(answer.address)
+            addresses.update(answer.known)
+    return addresses
 
 
 def wanted_voters(reports: Iterable[NodeReport]) -> int:
@@ -266,8 +308,9 @@ def wanted_voters(reports: Iterable[NodeReport]) -> int:
 
 def obstacle_to_founding(answers: Answers) -> str | None:
     """Return what a founding has to wait for (rules 1 and 6), or None. No answer may be from a member."""
-    reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
-    if silent := [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]:
+    reports = _reports_in(answers)
+    silent = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
+    if silent:
         return f"an answer from {_listing(silent)}, without which no cluster is founded"
     for report in reports:
         if report.lookup_error:
@@ -315,30 +358,43 @@ def supersedes(new: Founding, old: Founding) -> bool:
     """Whether a node may promise to `new` although `old` was not withdrawn (rule 5). The addresses of the founders of
     `old` have answered, because they are in `NodeReport.known`."""
     gone = set(old.founders.values()) - set(new.nodes)
-    return old.proposer in gone and 2 * len(gone) <= len(old.founders)
+    majority_is_gone = 2 * len(gone) > len(old.founders)
+    return old.proposer in gone and not majority_is_gone
 
 
 def proves_success(report: NodeReport, founding: Founding, later: list[Founding]) -> bool:
-    """Whether a report shows that `founding` has succeeded, and that the `later` ones, which would supersede it, never
-    will (rule 5). That is so if one of their nodes has become a member instead."""
+    """Whether a report shows that `founding` has succeeded. If this node has also promised to `later` foundings, which
+    would supersede it, the report must show that those can never succeed (rule 5)."""
     if report.cluster_id == founding.cluster_id:
+        # The reporter has become a member, so no founding that needs its promise can succeed.
         return all(report.node_id in other.nodes for other in later)
     return report.promises.joining == founding.cluster_id and not later
 
 
 def two_clusters(clusters: Mapping[str, str]) -> str:
     """Return the text for several clusters. `clusters` maps addresses to cluster ids."""
-    each = [
-        f"{cluster_id} at {_listing(sorted(address for address in clusters if clusters[address] == cluster_id))}"
-        for cluster_id in sorted(set(clusters.values()))
-    ]
+    descriptions = []
+    for cluster_id in sorted(set(clusters.values())):
+        addresses = sorted(address for address in clusters if clusters[address] == cluster_id)
+        descriptions.append(f"{cluster_id} at {_listing(addresses)}")
+    found = "; ".join(descriptions)
     return (
-        f"discover= finds different clusters, which share no data: {'; '.join(each)}. Decide which one to keep, export "
+        f"discover= finds different clusters, which share no data: {found}. Decide which one to keep, export "
         "what you need from the other, then stop its nodes and empty their directories"
     )
 
 
+def _earlier_founding(new: Founding, nodes: Mapping[str, NodeReport], withdrawn: Mapping[str, int]) -> str | None:
+    """If one of the nodes is still bound by its promise to another founding, return what `new` has to wait for."""
+    for report in nodes.values():
+        for earlier in outstanding(report.promises.given, withdrawn):
+            if not supersedes(new, earlier):
+                return _unfinished(earlier, report, nodes)
+    return None
+
+
 def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, NodeReport]) -> str:
+    """Return what to wait for, because `promiser` has promised to a founding that has not ended."""
     proposer = next(address for address, node_id in founding.founders.items() if node_id == founding.proposer)
     if founding.proposer in nodes:
         return f"{proposer} to finish founding the cluster"
@@ -349,5 +405,8 @@ def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, No
 
 
 def _listing(items: list[str]) -> str:
-    more = f" and {len(items) - NAMED_MAX} more" if len(items) > NAMED_MAX else ""
-    return ", ".join(items[:NAMED_MAX]) + more
+    """Join the first few items with commas, and say how many are left out."""
+    text = ", ".join(items[:NAMED_MAX])
+    if len(items) > NAMED_MAX:
+        text += f" and {len(items) - NAMED_MAX} more"
+    return text

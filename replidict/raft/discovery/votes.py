@@ -20,12 +20,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import NamedTuple
 
 from replidict.autopilot_state import Action
 from replidict.raft.configurations import MemberSet
-from replidict.raft.peer import Health
+from replidict.raft.peer import DEFAULT_PRIORITY, Health
 
 STABLE_MAX = 10.0
 """A member's trouble ends when it has been well for this many seconds, or for a quarter of `replace_after` if that is
@@ -43,7 +42,7 @@ class Place(NamedTuple):
     """What makes a node a better or a worse choice for a vote. All nodes without a zone count as one zone."""
 
     zone: str = ""
-    priority: int = 1
+    priority: int = DEFAULT_PRIORITY
 
 
 class Observation(NamedTuple):
@@ -66,7 +65,16 @@ class Observation(NamedTuple):
 
 
 Observations = Mapping[str, Observation]
-Weakness = tuple[list[int], list[int]]
+"""What the leader knows about each member, by name."""
+
+
+class Weakness(NamedTuple):
+    """How badly the votes are placed. The better placement compares as less (rule 6)."""
+
+    votes_per_zone: list[int]
+    """In descending order, so that a placement is better if its fullest zone has fewer votes."""
+    negated_priorities: list[int]
+    """In ascending order, so that a placement is better if its highest priority is higher."""
 
 
 class Decision(NamedTuple):
@@ -81,25 +89,32 @@ class Decision(NamedTuple):
 def next_health(health: Health, is_well: bool, elapsed: float, replace_after: float) -> Health:
     """Return the health of a member, `elapsed` seconds after this node last looked (rule 1)."""
     if not is_well:
-        return Health(False, 0.0, health.trouble + elapsed)
+        return Health(is_well=False, well_for=0.0, trouble=health.trouble + elapsed)
     well_for = health.well_for + elapsed
-    is_stable = not health.trouble or well_for >= min(STABLE_MAX, replace_after / 4)
-    return Health(True, well_for, 0.0 if is_stable else health.trouble + elapsed)
+    stable_after = min(STABLE_MAX, replace_after / 4)
+    if health.trouble and well_for < stable_after:
+        return Health(is_well=True, well_for=well_for, trouble=health.trouble + elapsed)
+    return Health(is_well=True, well_for=well_for, trouble=0.0)
 
 
 def weakness(places: Iterable[Place]) -> Weakness:
     """Return a key by which the best placement of the votes sorts first (rule 6)."""
     places = list(places)
-    votes_per_zone = Counter(place.zone for place in places).values()
-    return sorted(votes_per_zone, reverse=True), sorted(-place.priority for place in places)
+    zones = Counter(place.zone for place in places)
+    return Weakness(
+        votes_per_zone=sorted(zones.values(), reverse=True),
+        negated_priorities=sorted(-place.priority for place in places),
+    )
 
 
 def choose_voters(first: list[str], count: int, places: Mapping[str, Place]) -> dict[str, Place]:
     """Return the nodes in `first`, and the best of the others, until there are `count` (rule 6). Keys are node ids."""
     chosen = {node_id: places[node_id] for node_id in first}
     while len(chosen) < min(count, len(places)):
-        ranks = {place: weakness([*chosen.values(), place]) for place in set(places.values())}
-        _, node_id = min((ranks[places[each]], each) for each in places.keys() - chosen.keys())
+        weakness_with = {place: weakness([*chosen.values(), place]) for place in set(places.values())}
+        candidates = places.keys() - chosen.keys()
+        ranked = [(weakness_with[places[candidate]], candidate) for candidate in candidates]
+        _, node_id = min(ranked)
         chosen[node_id] = places[node_id]
     return chosen
 
@@ -127,15 +142,22 @@ class Votes:
         if len(self._voters) > self._voter_count:
             return self._demote_lost() or self._demote_closing() or self._finish_move()
         if len(self._voters) < self._voter_count:
-            # A promotion makes the majority larger only if the number of voters is odd.
-            return (self._demote_lost() if len(self._voters) % 2 else None) or self._fill_vacancy()
+            if self._promotion_raises_majority():
+                return self._demote_lost() or self._fill_vacancy()  # rule 3
+            return self._fill_vacancy()
         return self._demote_lost() or self._succeed_closing() or self._begin_move()
 
+    def _promotion_raises_majority(self) -> bool:
+        """Whether one more voter would make the majority larger, which is so if the number of voters is odd."""
+        return len(self._voters) % 2 == 1
+
     def _is_lost(self, member: Observation) -> bool:
+        """Whether a voter was closed, or has been in trouble for long and is not well now (rule 2)."""
         return self._was_closed(member) or (self._is_troubled(member) and not member.health.is_well)
 
     def _was_closed(self, member: Observation) -> bool:
-        return member.closing and member.voter_count is None
+        is_connected = member.voter_count is not None
+        return member.closing and not is_connected
 
     def _is_troubled(self, member: Observation) -> bool:
         return member.health.trouble >= self._replace_after
@@ -146,19 +168,31 @@ class Votes:
     # -- demotions ----------------------------------------------------------------------------------------------------
 
     def _demote_lost(self) -> Decision | None:
-        """Rule 3. A standby that is in trouble itself only replaces a voter that was closed, or two members that crash
-        in a loop would take turns for ever."""
-        seen = self._seen
-        if len(self._voters) > self._voter_count or not all(self._is_troubled(seen[each]) for each in self._ready):
-            replaceable = self._lost
-        else:
-            replaceable = {address for address in self._lost if self._ready and self._was_closed(seen[address])}
+        """Demote a lost voter that can be replaced: a closed one first, then the one with the longest trouble."""
+        replaceable = self._replaceable()
         if not replaceable:
             return None
-        address = max(replaceable, key=lambda each: (seen[each].closing, seen[each].health.trouble, self._id(each)))
-        return self._demote(address, self._what_ails(seen[address]))
+
+        def urgency(address: str) -> tuple[bool, float, str]:
+            member = self._seen[address]
+            return member.closing, member.health.trouble, self._id(address)
+
+        address = max(replaceable, key=urgency)
+        return self._demote(address, self._what_ails(self._seen[address]))
+
+    def _replaceable(self) -> set[str]:
+        """Return the lost voters that need no successor, or for which a standby is ready (rule 3)."""
+        if len(self._voters) > self._voter_count:
+            return self._lost
+        if not self._ready:
+            return set()
+        if all(self._is_troubled(self._seen[standby]) for standby in self._ready):
+            # These only replace a closed voter, or two members that crash in a loop would take turns for ever.
+            return {address for address in self._lost if self._was_closed(self._seen[address])}
+        return self._lost
 
     def _what_ails(self, member: Observation) -> str:
+        """Return why a voter is demoted, as the end of a sentence."""
         if member.closing:
             return "it was closed"
         if member.silence >= self._replace_after:
@@ -172,36 +206,60 @@ class Votes:
 
     def _finish_move(self) -> Decision | None:
         """After a promotion that has left a voter too many, demote the one that is needed least (rule 4)."""
-        actions = [each.action for each in self._members.changes if each.action not in ("forgotten", "returned")]
-        if actions[-1:] != ["promoted"] or len(self._voters) != self._voter_count + 1:
+        if len(self._voters) != self._voter_count + 1 or not self._last_change_was_promotion():
             return None
-        seen = self._seen
-        if behind := [address for address in self._voters if not seen[address].up_to_date]:
-            address = max(behind, key=lambda each: (seen[each].health.trouble, self._id(each)))
-            is_failing = seen[address].health.trouble >= RECONNECT and not seen[address].health.is_well
-            return self._demote(address, self._what_ails(seen[address])) if is_failing else None
-        address = min(self._voters, key=lambda each: (self._weakness(self._voters - {each}), self._leader_last(each)))
+        if behind := [address for address in self._voters if not self._seen[address].up_to_date]:
+            return self._demote_failing(behind)
+
+        def need(address: str) -> tuple[Weakness, tuple[bool, str]]:
+            placement_without = self._weakness(self._voters - {address})
+            return placement_without, self._leader_last(address)
+
+        address = min(self._voters, key=need)
         return self._demote(address, f"the cluster had {len(self._voters)} voters, and needed this one least")
 
+    def _last_change_was_promotion(self) -> bool:
+        """Whether the last automatic change was a promotion, apart from members that were forgotten or returned."""
+        for change in reversed(self._members.changes):
+            if change.action not in ("forgotten", "returned"):
+                return change.action == "promoted"
+        return False
+
+    def _demote_failing(self, behind: list[str]) -> Decision | None:
+        """Of the voters that are not up to date, demote the one with the longest trouble, unless it may catch up."""
+        address = max(behind, key=lambda each: (self._seen[each].health.trouble, self._id(each)))
+        member = self._seen[address]
+        if member.health.is_well or member.health.trouble < RECONNECT:
+            return None
+        return self._demote(address, self._what_ails(member))
+
     def _demote(self, address: str, cause: str) -> Decision:
-        members = self._members
-        wanted = replace(members, voters=members.voters - {address}, learners=members.learners | {address})
+        wanted = self._members.demoted(address)
         return Decision(wanted, "demoted", address, f"{address} lost its vote, because {cause}")
 
     # -- promotions ---------------------------------------------------------------------------------------------------
 
     def _fill_vacancy(self) -> Decision | None:
-        """While a voter is down, the majority must not come to depend on the new voter, unless it is lost anyway."""
-        well = sum(self._seen[address].health.is_well for address in self._voters)
+        """Promote a standby, unless a voter is down and the larger majority would then depend on the new voter. If a
+        voter is closing, the cluster is about to depend on the standby anyway."""
         count = len(self._voters)
-        if well < count and count % 2 and 2 * well <= count + 1 and not self._closing:
+        well = sum(self._seen[address].health.is_well for address in self._voters)
+        new_majority = (count + 1) // 2 + 1
+        would_depend_on_standby = self._promotion_raises_majority() and well < new_majority
+        if well < count and would_depend_on_standby and not self._closing:
             return None
         return self._promote_best(f"the cluster had {count} of {self._voter_count} voters")
 
     def _succeed_closing(self) -> Decision | None:
-        return self._promote_best(f"{min(self._closing)} was closing") if self._closing else None
+        """Promote a successor for a voter that is closing (rule 5)."""
+        if not self._closing:
+            return None
+        return self._promote_best(f"{min(self._closing)} was closing")
 
     def _promote_best(self, cause: str) -> Decision | None:
+        """Promote a ready standby: if possible one without trouble, then an equipped one, then the best placed."""
+        if not self._ready:
+            return None
         seen = self._seen
         staying = self._voters - self._lost - self._closing
 
@@ -210,7 +268,8 @@ class Votes:
             placement = self._weakness({*staying, address})
             return self._is_troubled(member), not member.equipped, placement, self._id(address)
 
-        return self._promote(min(self._ready, key=rank), cause) if self._ready else None
+        best = min(self._ready, key=rank)
+        return self._promote(best, cause)
 
     def _begin_move(self) -> Decision | None:
         """Promote the standby that improves the placement most, if all voters are in good health (rule 7)."""
@@ -219,28 +278,36 @@ class Votes:
         if not all(seen[address].up_to_date and not seen[address].health.trouble for address in voters):
             return None
         proven = sorted(filter(self._is_proven, self._ready), key=self._id)
-        candidates = {seen[address].place: address for address in proven}.values()  # one of each kind is enough
-        moves = [(self._weakness(voters - {old} | {new}), self._id(new), new) for new in candidates for old in voters]
-        before = self._weakness(voters)
-        if not moves or min(moves)[0] >= before:
+        if not proven:
             return None
-        after, _, address = min(moves)
-        if after[0] < before[0]:
+        one_per_place = {seen[address].place: address for address in proven}  # equal places give equal placements
+        address = min(one_per_place.values(), key=lambda each: (self._best_placement_with(each), self._id(each)))
+        before = self._weakness(voters)
+        after = self._best_placement_with(address)
+        if after >= before:
+            return None
+        if after.votes_per_zone < before.votes_per_zone:
             return self._promote(address, "that spreads the votes better over the zones")
         return self._promote(address, "it has a higher leader_priority than a voter")
 
+    def _best_placement_with(self, standby: str) -> Weakness:
+        """Return the best placement that results if this standby takes the vote of one of the voters."""
+        with_standby = self._voters | {standby}
+        return min(self._weakness(with_standby - {voter}) for voter in self._voters)
+
     def _is_proven(self, address: str) -> bool:
+        """Whether a standby has been well for long enough to take the vote of a running voter (rule 7)."""
         member = self._seen[address]
-        since = self._now - RECENT * self._replace_after
-        if not member.equipped or member.health.well_for < self._replace_after:
+        if not member.equipped:
             return False
-        changes = self._members.changes
-        demotions = sum(each.action == "demoted" and each.address == address and each.at > since for each in changes)
-        return member.health.well_for >= self._replace_after * 2.0 ** (demotions - 1)
+        since = self._now - RECENT * self._replace_after
+        recent = [change for change in self._members.changes if change.address == address and change.at > since]
+        demotions = sum(change.action == "demoted" for change in recent)
+        doublings = max(demotions - 1, 0)
+        return member.health.well_for >= self._replace_after * 2.0**doublings
 
     def _promote(self, address: str, cause: str) -> Decision:
-        members = self._members
-        wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
+        wanted = self._members.promoted(address)
         return Decision(wanted, "promoted", address, f"{address} became a voter, because {cause}")
 
     # -- ranks --------------------------------------------------------------------------------------------------------
@@ -249,7 +316,9 @@ class Votes:
         return weakness(self._seen[address].place for address in voters)
 
     def _id(self, address: str) -> str:
+        """Return what breaks a tie between members: the node id, if it is known (rule 6)."""
         return self._members.node_ids.get(address, address)
 
     def _leader_last(self, address: str) -> tuple[bool, str]:
+        """Return a key that sorts the leader last, because demoting it needs a transfer of leadership."""
         return address == self._leader, self._id(address)
