@@ -234,7 +234,7 @@ class Engine:
         self._commit_to_disk()
         # The followers can't have acknowledged entries that this step was the first to send. So without news, the
         # commit to disk completes a majority only if this node is the only voter.
-        if has_news or not state.peers or state.is_only_voter:
+        if has_news or state.is_only_voter:
             replication.advance_commit_index()
         if state.last_applied < state.commit_index:
             self.apply()

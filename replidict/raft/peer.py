@@ -104,7 +104,8 @@ class PeerProgress:
         """Record that the peer has all entries up to `match_index` on disk."""
         if match_index > self.match_index:
             self.match_index = match_index
-            self.next_index = max(self.next_index, match_index + 1)
+            if match_index >= self.next_index:
+                self.next_index = match_index + 1
         while self.in_flight:
             last_index, size = self.in_flight[0]
             if last_index > match_index:

@@ -129,41 +129,41 @@ class Replication:
         """
         state = self._state
         self.commit_due = inf
-        if not state.peers:
-            return
-        now = state.clock()
         for peer in state.peers.values():
             progress = peer.progress
             index = state.commit_index
             if index >= progress.next_index:
                 index = progress.next_index - 1  # the peer can only commit entries that it was sent
             if index > progress.commit_sent and peer.connected and not progress.probing:
-                self._send_commit_index_if_due(peer, index, now)
+                self._send_commit_index_if_due(peer, index)
             else:
                 progress.commit_due = inf
 
-    def _send_commit_index_if_due(self, peer: Peer, index: int, now: float) -> None:
+    def _send_commit_index_if_due(self, peer: Peer, index: int) -> None:
         """Send a peer a commit index that it doesn't know yet, or schedule that for later."""
         progress = peer.progress
+        now = self._state.clock()
         after_delay = now + COMMIT_DELAY
-        # If the message is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
-        # first, or they would wait again while the followers apply that entry.
-        is_far_overdue = progress.commit_due <= now - 2 * COMMIT_DELAY
-        if progress.commit_due > after_delay or is_far_overdue:
+        if progress.commit_due > after_delay:  # it is not scheduled yet
+            progress.commit_due = after_delay
+        elif progress.commit_due <= now - 2 * COMMIT_DELAY:
+            # It is far overdue, so an entry has taken long to apply. The writes that have queued up meanwhile go first,
+            # or they would wait again while the followers apply that entry.
             progress.commit_due = after_delay
         if progress.wants_commit > progress.commit_sent or now >= progress.commit_due:
             progress.commit_due = after_delay
             if self._outbox.send(peer, CommitTo(self._state.term, index)):
                 progress.commit_sent = index
                 return
-        self.commit_due = min(self.commit_due, progress.commit_due)
+        if progress.commit_due < self.commit_due:
+            self.commit_due = progress.commit_due
 
     def _send_entries(self, peer: Peer, now: float) -> None:
         """Send a peer the entries that it lacks, as far as its window allows (rule 4). If the log no longer has them,
         offer it a snapshot."""
-        log = self._state.log
+        last_index = self._state.log.last_index
         progress = peer.progress
-        while progress.next_index <= log.last_index and progress.in_flight_bytes < WINDOW_BYTES:
+        while progress.next_index <= last_index and progress.in_flight_bytes < WINDOW_BYTES:
             if progress.snapshot_sending is not None:
                 return
             if progress.probing and progress.in_flight:
@@ -213,7 +213,6 @@ class Replication:
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
         """Send one `AppendEntries`. Returns False if it was definitely not sent."""
         state = self._state
-        rounds = self.rounds
         digests = self._digest_comparison
         if now != self._fields_updated_at:
             self._update_shared_fields(now)
@@ -223,7 +222,7 @@ class Replication:
             prev_term=prev_term,
             commit_index=state.commit_index,
             entries=entries,
-            round=rounds.number,
+            round=self.rounds.number,
             echo=peer.stamp,
             age=self._age,
             clock=self._cluster_time,
@@ -235,8 +234,8 @@ class Replication:
         if not self._outbox.send(peer, message):
             return False
         progress = peer.progress
-        if peer.round_trip.is_wanted and progress.sent_at < rounds.began_at:
-            peer.round_trip.start(rounds.number, now)  # this is the peer's first message of the round
+        if peer.round_trip.is_wanted and progress.sent_at < self.rounds.began_at:
+            peer.round_trip.start(self.rounds.number, now)  # this is the peer's first message of the round
         progress.sent_at = now
         progress.commit_sent = min(state.commit_index, prev_index + len(entries))
         return True
@@ -260,8 +259,9 @@ class Replication:
         state = self._state
         if message.term != state.term:
             self._elections.see_term(message.term)
-        if state.role is not LEADER or message.term != state.term:
             return  # rule 1
+        if state.role is not LEADER:
+            return
         peer.heard_at = state.clock()
         peer.stamp = message.stamp
         peer.disk_full = message.disk_full
@@ -272,27 +272,26 @@ class Replication:
                 peer.round_trip.stop(peer.heard_at)
         if message.digest is not None:
             self._digest_comparison.on_peer_digest(peer, message.digest)
-        if message.success:
-            self._on_acknowledged(peer, message)
-        else:
+        if not message.success:
             self._on_rejected(peer, message)
-
-    def _on_acknowledged(self, peer: Peer, message: AppendReply) -> None:
-        """Record that the peer has stored the log up to the message's `match_index`."""
-        state = self._state
-        progress = peer.progress
+            return
         if message.match_index > state.log.last_index:
-            raise StorageError(
-                f"{state.store.file.name}: {state.address_of(peer.address)} acknowledges entry "
-                f"{message.match_index}, but this leader's log ends at {state.log.last_index}: one of the two has "
-                "lost data; this node stops"
-            )
+            raise self._lost_data(peer, message.match_index)
+        progress = peer.progress
         progress.acknowledged(message.match_index)
         progress.probing = False
         if message.attentive:
             progress.wants_commit = max(progress.wants_commit, message.match_index)
         if progress.snapshot_sending is not None:
             self._snapshots.on_append_reply(peer)
+
+    def _lost_data(self, peer: Peer, index: int) -> StorageError:
+        """Return the error for a peer that has acknowledged an entry beyond the end of this leader's log."""
+        state = self._state
+        return StorageError(
+            f"{state.store.file.name}: {state.address_of(peer.address)} acknowledges entry {index}, but this leader's "
+            f"log ends at {state.log.last_index}: one of the two has lost data; this node stops"
+        )
 
     def _on_rejected(self, peer: Peer, message: AppendReply) -> None:
         """Resend from further back, because the peer's log matches at most up to the message's `match_index`."""

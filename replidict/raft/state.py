@@ -198,16 +198,16 @@ class RaftState:
         """
         if self.role is not LEADER:
             return not self.refuses_values
-        full = set()
+        full = []
         if not self.store.has_room(size):
-            full.add(self.address)
+            full.append(self.address)
         for peer in self.peers.values():  # a comprehension would cost an extra function call
             if peer.disk_full:
-                full.add(peer.address)
+                full.append(peer.address)  # noqa: PERF401
         if not full:
             return True
         members = self.configurations.current
-        return members.is_majority(members.voters - full)
+        return members.is_majority(members.voters.difference(full))
 
     @property
     def members(self) -> MemberSet:
@@ -223,9 +223,12 @@ class RaftState:
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed. Until one is, even the leader may not know which entries
         are committed (5.4.2, thesis 6.4)."""
-        if self._committed_in != self.term and self.log.term_at(self.commit_index) == self.term:
-            self._committed_in = self.term  # this remains true for the rest of the term
-        return self._committed_in == self.term
+        if self._committed_in == self.term:
+            return True
+        if self.log.term_at(self.commit_index) != self.term:
+            return False
+        self._committed_in = self.term  # this remains true for the rest of the term
+        return True
 
 
 # -- quorum rounds ----------------------------------------------------------------------------------------------------
