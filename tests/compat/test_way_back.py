@@ -21,7 +21,7 @@ from tests.compat.old_release import LOWER, sources
 from tests.support.clusters import wait_until
 
 HELD = Options(max_feature_level=OLDEST.level)
-SHARES = pytest.mark.skipif(sys.platform == "win32", reason="needs share=True")
+SHARES = pytest.mark.skipif(sys.platform == "win32", reason="earlier releases can't share a dict there")
 
 
 @pytest.fixture

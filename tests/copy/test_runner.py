@@ -11,7 +11,7 @@ from tests.support.clusters import alone, standing_still, wait_until
 from tests.support.internals import runner_of
 
 KINDS = pytest.mark.parametrize("kind", ["embedded", "attached", "connected"])
-SHARED = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+SHARED = pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 
 
 @KINDS

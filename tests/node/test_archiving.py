@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import re
 import shutil
-import sys
 import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -92,8 +91,6 @@ def test_without_an_archive_there_is_no_lag(d):
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
     """The lag shows a write that is not uploaded yet. A relative path also works for the node process."""
-    if share and sys.platform == "win32":
-        pytest.skip("processes can't share a dict")
     monkeypatch.chdir(tmp_path)
     with ReplicatedDict("node", archive="archive", share=share, options=RARELY) as d:
         wait_until(lambda: files_in(Path("archive")), "the first upload has begun")

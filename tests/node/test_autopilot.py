@@ -16,7 +16,6 @@ from tests.support.clusters import credentials, free_addresses, leader_of, wait_
 from tests.support.command import inspect, out
 
 pytestmark = pytest.mark.slow
-needs_unix = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 
 
 class Machines:
@@ -100,7 +99,7 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert f"'{lost}' is no member" not in caplog.text
 
 
-@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+@pytest.mark.parametrize("share", [False, True])
 def test_the_vote_has_moved_when_close_returns(tmp_path, share):
     """The only voter takes the cluster with it unless it waits."""
     old, new = free_addresses(2)

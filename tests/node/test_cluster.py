@@ -189,10 +189,7 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
     assert nodes[0].set("after", 1) == revision + 1
 
 
-NOT_ON_WINDOWS = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
-
-
-@pytest.mark.parametrize("share", [False, pytest.param(True, marks=NOT_ON_WINDOWS)])
+@pytest.mark.parametrize("share", [False, True])
 def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:
     """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
     read. Plain reads time out until there is a leader, and then include the write."""

@@ -1,6 +1,5 @@
 """`leader_priority=` reaches the node, and real nodes hand over. The simulator shows the rules."""
 
-import sys
 import time
 from contextlib import ExitStack
 
@@ -30,7 +29,6 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
         wait_until(lambda: f"over to {addresses[1]}, because it is slow: its disk" in caplog.text, "the log says why")
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict on Windows")
 def test_a_shared_node_has_the_priority_of_its_first_program(tmp_path, caplog):
     """A program that gives another one is warned."""
     (address,) = free_addresses(1)

@@ -100,7 +100,6 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
     assert d.snapshot() == DATA and d.backup(tmp_path / "backup").keys == 2
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 def test_a_program_that_shares_a_new_member_waits_too(start, feed):
     """It has a copy of its own, which arrives long before."""
     d = start("new", address=feed.new, discover=feed.old, voter_count=1, share=True, timeout=LONG)
@@ -115,7 +114,6 @@ def test_a_program_that_shares_a_new_member_waits_too(start, feed):
     assert {event.key: event.value for event in asyncio.run(first_change()).events} == d.snapshot() == DATA
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
     feed.limit = feed.halfway
     node = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=LONG)

@@ -68,7 +68,6 @@ def test_a_typo_is_corrected(start: Start) -> None:
     assert start(a, peers=[b, c]).get("key", linearizable=True) == "value"
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> None:
     """That node process is still running when the corrected program starts."""
     a, b, typo = free_addresses(3)

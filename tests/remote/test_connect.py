@@ -43,7 +43,7 @@ from tests.support.wire import SECRET, given
 
 LONG = 60.0
 
-ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no share=True")
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no node process")
 
 
 @contextmanager
@@ -229,7 +229,7 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
 
 
 @pytest.mark.parametrize("writes", [0, 40], ids=["shorter log", "longer log"])
-@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
+@pytest.mark.parametrize("how", ["connect", "attach"])
 def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
     path = tmp_path / "n"
@@ -254,7 +254,7 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
         assert "has lost writes that this process has seen" in str(stopped[0])
 
 
-@pytest.mark.parametrize("how", ["member", "connect", pytest.param("share", marks=ONLY_POSIX)])
+@pytest.mark.parametrize("how", ["member", "connect", "share"])
 def test_a_closed_dict_leaves_no_session(tmp_path, how):
     """A session would keep the values that its process has popped last."""
     [address] = free_addresses(1)
@@ -398,7 +398,7 @@ def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
         assert os.waitpid(child, 0)[1] == 0
 
 
-@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX), "join"])
+@pytest.mark.parametrize("how", ["connect", "attach", "join"])
 def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
     """The port accepts connections but never answers. Without the cancellation, each call would wait for an hour."""
     silent, own = free_addresses(2)

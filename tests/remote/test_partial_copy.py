@@ -37,7 +37,7 @@ from tests.support.clusters import QUICK, alone, credentials, free_addresses, st
 from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of, runner_of
 
-ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no share=True")
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and open files can't be removed")
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ def lower(d):
     write_until(d, lambda: monitor(d).restore_at != float("inf"), "the node lowers the interval")
 
 
-@pytest.mark.parametrize("share", [False] if sys.platform == "win32" else [False, True])
+@pytest.mark.parametrize("share", [False, True])
 def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
     """It is restored when the writes stop, although the program goes on computing. The status shows the wait."""
     with ReplicatedDict(tmp_path, share=share) as d, computing():

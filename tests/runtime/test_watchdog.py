@@ -89,7 +89,7 @@ def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog
         assert again["k"] == 2
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
     """An attached process can't tell why the node is silent, so it doesn't blame the disk."""
     monkeypatch.setattr("replidict.runtime.watchdog.STUCK_AFTER", 2.0)

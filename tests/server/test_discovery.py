@@ -30,7 +30,6 @@ from tests.support.processes import Process
 from tests.support.serving import run
 from tests.support.wire import SECRET
 
-needs_unix = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 
 
@@ -169,7 +168,7 @@ def test_a_certificate_must_be_for_the_address_that_its_node_claims(start, certi
     waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
 
 
-@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+@pytest.mark.parametrize("share", [False, True])
 def test_a_function_is_called_in_the_program_until_it_answers(start, share):
     addresses = free_addresses(2)
     answer = [lambda: 1 / 0]
@@ -195,7 +194,7 @@ def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monke
     assert next(calls) == 1
 
 
-@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+@pytest.mark.parametrize("share", [False, True])
 def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
     """Its first call never returns."""
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
@@ -209,7 +208,7 @@ def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
         released.set()
 
 
-@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+@pytest.mark.parametrize("share", [False, True])
 def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
     """It may stand for a machine that has the data, such as one that has no IP address yet."""
     first, second = free_addresses(2)
@@ -220,7 +219,7 @@ def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
     one_cluster([start(first, first, voter_count=1), d])
 
 
-@needs_unix
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_program_that_attached_before_the_founding_survives_its_node_process(start):
     addresses = free_addresses(2)
     first, second = addresses
@@ -243,7 +242,7 @@ def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_
     assert start(first, addresses, "node").status().node_id == node_id
 
 
-@needs_unix
+@pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")
 def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_path):
     addresses = free_addresses(2)
     first, second = addresses
