@@ -31,6 +31,7 @@ from replidict.operations import quotas
 from replidict.operations.answers import asking
 from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.operations.arguments import seconds_of as seconds_of
+from replidict.operations.arguments import warn_caller as warn_caller
 from replidict.operations.operations import Modifiers
 from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
 from replidict.operations.prefetch import Prefetched as Prefetched

@@ -61,7 +61,7 @@ from replidict.api.for_adapters import Lookup
 from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
-from replidict.contrib.settings import dict_and_settings, with_files
+from replidict.contrib.settings import dict_and_settings, pickle_of, with_files
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,
@@ -127,14 +127,14 @@ class ReplidictJobStore(BaseJobStore):
     ) -> None:
         super().__init__()
         own = {"prefix": prefix, "pickle": pickle, "leader": leader, "ttl": ttl}
-        given, arguments = dict_and_settings(d, arguments.pop("path", None), **own, **arguments)
+        given, arguments = dict_and_settings(ReplidictJobStore, d, arguments.pop("path", None), **own, **arguments)
         prefix, pickle, leader, ttl = map(arguments.pop, own)
         if arguments["path"] is None:
             del arguments["path"]
         if (given is None) != bool(arguments):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix = prefix
-        self._pickle = pickle
+        self._pickle = pickle_of(pickle)
         self._leader = leader
         self._ttl = ttl
         self._arguments = arguments and {"copy": [prefix], **with_files(arguments)}

@@ -30,7 +30,7 @@ from replidict.contrib.entries import TimedEntries, log_dropped, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
 from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
-from replidict.contrib.settings import dict_and_settings, linearizable_of
+from replidict.contrib.settings import dict_and_settings, linearizable_of, pickle_of
 
 _DEFAULT_PREFIX = "cachelib/"
 
@@ -99,7 +99,7 @@ class ReplidictCache(BaseCache):
         **arguments: Any,
     ) -> None:
         own = {"prefix": prefix, "pickle": pickle, "linearizable": linearizable, "default_timeout": default_timeout}
-        d, settings = dict_and_settings(d, path, max_bytes=max_bytes, **own, **arguments)
+        d, settings = dict_and_settings(ReplidictCache, d, path, max_bytes=max_bytes, **own, **arguments)
         self._prefix, pickle, linearizable, default_timeout = map(settings.pop, own)
         self._max_bytes = max_bytes_of(settings.pop("max_bytes"))
         if self._max_bytes and not self._prefix:
@@ -107,7 +107,7 @@ class ReplidictCache(BaseCache):
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._linearizable = linearizable_of(linearizable)
         self._opener = opener(d, self._prefix, settings, linearizable)
-        if pickle:
+        if pickle_of(pickle):
             self.serializer = RedisSerializer()
 
     @property

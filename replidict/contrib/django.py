@@ -39,7 +39,7 @@ from django.utils.module_loading import import_string
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import max_bytes_of, outermost, redacted
+from replidict.api.for_adapters import max_bytes_of, outermost, redacted, warn_caller
 from replidict.contrib.caching import drop_or_raise, replace_entries, storable
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import (
@@ -54,7 +54,7 @@ from replidict.contrib.entries import (
 from replidict.contrib.keys import digest, fitted
 from replidict.contrib.opened import Opener, close_all, completed
 from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
-from replidict.contrib.settings import linearizable_of, settings_of
+from replidict.contrib.settings import linearizable_of, overridden, pickle_of, settings_of
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
@@ -69,6 +69,12 @@ CACHED_DB = "django.contrib.sessions.cached_db"
 
 DJANGOS = {"pickle", "prefix", "max_bytes", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
 """The entries of OPTIONS that are not arguments of `ReplicatedDict`."""
+
+ALIAS_SETTINGS = ("BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "KEY_PREFIX", "KEY_FUNCTION", "VERSION")
+"""The entries of an alias in CACHES."""
+
+_OLD_SPELLINGS = {"timeout": "TIMEOUT", "max_entries": "MAX_ENTRIES", "cull_frequency": "CULL_FREQUENCY"}
+"""Django reads these entries of an alias, too, and prefers them."""
 
 _ABSENT: Any = object()
 
@@ -110,7 +116,8 @@ class ReplidictCache(BaseCache):
             path = options.pop("path")
             self._location = path
             super().__init__({**params, "OPTIONS": options})
-            self._pickles = RedisSerializer() if options.get("pickle") else None
+            _warn_of_ignored(params, options, path)
+            self._pickles = RedisSerializer() if pickle_of(options.get("pickle")) else None
             self._prefixes = _prefixes_under(options.get("prefix"))
             self._prefix = self._prefixes[self._pickles is not None]
             self._max_bytes = max_bytes_of(options.get("max_bytes"))
@@ -368,6 +375,26 @@ class ReplidictCache(BaseCache):
         """The caches in the settings that use the same directory or addresses."""
         found = [each for each in (caches.all() if settings.configured else ()) if isinstance(each, ReplidictCache)]
         return [each for each in found if each._source.place == self._source.place]
+
+
+def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path: object) -> None:
+    """Warn of the settings of an alias that Django would drop, or replace with a default, without a word."""
+    for name in params:
+        if name not in ALIAS_SETTINGS and name not in _OLD_SPELLINGS:
+            warn_caller(
+                f"the cache ignores {name!r}: an alias in CACHES has {', '.join(ALIAS_SETTINGS)}, and all other "
+                "settings belong in OPTIONS"
+            )
+    if not path and options.get("connect") is None:
+        warn_caller("the cache has no LOCATION, so it uses the current directory: give it a directory or a URL")
+    for old, name in _OLD_SPELLINGS.items():
+        value = (params if name in ALIAS_SETTINGS else options).get(name)
+        if old in params:
+            value = overridden({name: value}, {name: params[old]}, repr(old))[name]
+        try:
+            int(value or 0)
+        except (TypeError, ValueError):
+            warn_caller(f"{name}={value!r} is not a number, so the cache uses Django's default instead")
 
 
 def _prefixes_under(prefix: object) -> tuple[str, str]:

@@ -83,7 +83,7 @@ class ReplidictStore(
         **arguments: Any,
     ) -> None:
         own = {"prefix": prefix, "default_collection": default_collection, "linearizable": linearizable}
-        d, settings = dict_and_settings(d, path, **own, **arguments)
+        d, settings = dict_and_settings(ReplidictStore, d, path, **own, **arguments)
         prefix, default_collection, linearizable = map(settings.pop, own)
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
         self._linearizable = linearizable_of(linearizable)

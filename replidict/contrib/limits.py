@@ -28,7 +28,7 @@ from replidict.contrib.calls import guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import opener
-from replidict.contrib.settings import CHOICES, linearizable_of, parse_url
+from replidict.contrib.settings import CHOICES, linearizable_of, with_url
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -120,7 +120,7 @@ class ReplidictStorage(
         super().__init__(uri, wrap_exceptions)
         own: dict[str, Any] = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable}
         try:
-            settings = own | arguments | parse_url(uri or "")
+            settings = with_url(own | arguments, uri or "", ReplidictStorage)
         except ValueError as error:
             raise _InvalidUrl(str(error)) from None
         prefix, timeout, linearizable = map(settings.pop, own)

@@ -13,7 +13,7 @@ import msgspec
 from replidict import TLS, Options, StorageError
 from replidict.api.for_adapters import OPTION_TYPES
 from replidict.contrib.opened import open_dict
-from replidict.contrib.settings import SecretFiles, argument_of, listed, read_file, settings_of, with_files
+from replidict.contrib.settings import SecretFiles, argument_of, listed, overridden, read_file, settings_of, with_files
 
 SECTION: Final = "replidict"
 
@@ -71,7 +71,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
                 settings["data_dir"] = settings.pop("path")
                 from_url = settings.keys() - section.keys()
                 if options := {name: settings.pop(name) for name in from_url if name in OPTION_TYPES}:
-                    settings["options"] = dict(settings.get("options") or {}) | options
+                    settings["options"] = overridden(dict(settings.get("options") or {}), options)
                 section = settings
         try:
             return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings

@@ -13,11 +13,20 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from inspect import signature
 from typing import Any, TypeAlias
 from urllib.parse import parse_qs, urlsplit
 
 from replidict import Options, SecurityError
-from replidict.api.for_adapters import OPTION_TYPES, parse_duration, parse_option, path_in_url, read_secret, token_text
+from replidict.api.for_adapters import (
+    OPTION_TYPES,
+    parse_duration,
+    parse_option,
+    path_in_url,
+    read_secret,
+    token_text,
+    warn_caller,
+)
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -57,7 +66,23 @@ def parse_url(url: str) -> dict[str, Any]:
     return settings | {"path": path_in_url(parts.path) or None}
 
 
-def settings_of(location: Location | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def overridden(settings: Mapping[str, Any], winning: Mapping[str, Any], winner: str = "the URL") -> dict[str, Any]:
+    """Merge two groups of settings, and warn of each setting that loses its value."""
+    for name, value in winning.items():
+        if settings.get(name) not in (None, value):
+            warn_caller(f"the setting {name!r} is given twice, and only the value in {winner} is used: remove one")
+    return {**settings, **winning}
+
+
+def with_url(arguments: Mapping[str, Any], url: str, adapter: type | None = None) -> dict[str, Any]:
+    """Override arguments with the settings in a URL. Those that have their default in `adapter` were not given."""
+    parameters = signature(adapter).parameters if adapter else {}
+    defaults = {name: each.default for name, each in parameters.items()}
+    given = {name: value for name, value in arguments.items() if name not in defaults or value != defaults[name]}
+    return {**arguments, **overridden(given, parse_url(url))}
+
+
+def settings_of(location: Location | None, arguments: Mapping[str, Any], adapter: type | None = None) -> dict[str, Any]:
     """Return an adapter's arguments, with `path` for its directory. The settings in a URL override the arguments.
 
     Raises `ValueError` for an invalid URL, and for the URL or address of a server. That must not become the name of a
@@ -65,21 +90,21 @@ def settings_of(location: Location | None, arguments: Mapping[str, Any]) -> dict
     """
     text = "" if location is None else os.fsdecode(location)
     if is_url(text):
-        settings = {**arguments, **parse_url(text)}
+        settings = with_url(arguments, text, adapter)
         if settings["path"] is None and settings.get("connect") is None:
             raise ValueError(f"the URL doesn't say where the dict is: {CHOICES}")
         return settings
     if _SERVER.fullmatch(text) and not os.path.isdir(text):
         raise ValueError(f"the location is neither a directory nor a URL of replidict: {CHOICES}")
-    return {**arguments, "path": location}
+    return overridden(arguments, {"path": location}, "the location")
 
 
-def dict_and_settings(d: Any, path: Location | None, **arguments: Any) -> tuple[Any, dict[str, Any]]:
+def dict_and_settings(adapter: type, d: Any, path: Location | None, /, **arguments: Any) -> tuple[Any, dict[str, Any]]:
     """Like `settings_of`, for an adapter whose first argument is an open dict or a URL. Also returns that dict."""
     if is_url(d) and path is None:
         path = d
         d = None
-    return d, settings_of(path, arguments)
+    return d, settings_of(path, arguments, adapter)
 
 
 def argument_of(name: str, value: Any) -> Any:
@@ -121,6 +146,13 @@ def linearizable_of(value: object) -> bool:
     return value
 
 
+def pickle_of(value: object) -> bool:
+    """Return an adapter's argument `pickle`. Released programs rely on any text turning it on, so that only warns."""
+    if isinstance(value, str) and value.lower() not in ("", "true", "yes", "on", "1"):
+        warn_caller(f"pickle={value!r} is text, so it turns pickling on: give True or False, without quotes")
+    return bool(value)
+
+
 # -- files with credentials -------------------------------------------------------------------------------------------
 
 
@@ -156,7 +188,10 @@ def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
     if found.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
         found.pop("max_feature_level", None)
     if given := {name: argument_of(name, found.pop(name)) for name in OPTION_TYPES if name in found}:
-        found["options"] = replace(found.get("options") or Options(), **given)
+        defaults = Options()
+        options = found.get("options") or defaults
+        chosen = {name: getattr(options, name) for name in given if getattr(options, name) != getattr(defaults, name)}
+        found["options"] = replace(options, **overridden(chosen, given, "the URL or argument outside of `options`"))
     for name in ("token", "secret"):
         if found.get(name) is not None and found.get(f"{name}_file") is not None:
             raise ValueError(f"give either `{name}` or `{name}_file`, not both")

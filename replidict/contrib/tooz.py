@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, ParamSpec, TypeVar
-from urllib.parse import quote, unquote_to_bytes
+from urllib.parse import parse_qs, quote, unquote_to_bytes
 
 import tooz
 from tooz import coordination, locking, utils
@@ -45,7 +45,7 @@ from replidict import (
 from replidict.api.for_adapters import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
-from replidict.contrib.settings import argument_of, parse_url
+from replidict.contrib.settings import argument_of, overridden, parse_url
 
 GROUPS = "tooz/groups/"
 """The prefix of the keys of groups."""
@@ -116,14 +116,16 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
+        query = parse_qs(parsed_url.query)
+        options = {name: values for name, values in options.items() if values != query.get(name)}  # see `_start`
         arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
         for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
             if isinstance(given := options.get(name), list | tuple) and len(given) != 1:
                 arguments[name] = given
-        arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
-        self._ttl = float(arguments.pop("timeout", TTL))
+        self._given = arguments
+        self._arguments: dict[str, Any] = {}
+        self._ttl = TTL
         self._url = parsed_url
-        self._arguments = arguments  # tooz has merged the URL's query into the options
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
         """Keeps the held locks alive, because a lock is released when it is garbage-collected."""
@@ -140,9 +142,15 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     def _start(self) -> None:
         try:
-            path = parse_url(self._url.geturl())["path"] or ""
+            settings = parse_url(self._url.geturl())  # tooz has read the query, too, but drops what is repeated
         except ValueError as error:
             raise coordination.ToozConnectionError(str(error)) from None
+        path = settings.pop("path") or ""
+        if not settings.get("peers"):  # tooz has always dropped an empty setting
+            settings.pop("peers", None)
+        self._arguments = overridden(settings, self._given, "the call of get_coordinator")
+        self._arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
+        self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.
         self._path = self._url.path if os.path.isdir(self._url.path) else path
         self._open()

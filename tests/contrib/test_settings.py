@@ -8,6 +8,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured as WrongBeat
 from django.core.exceptions import ImproperlyConfigured
+from tooz.coordination import get_coordinator
 
 from replidict import Options, ReplicatedDict, SecurityError
 from replidict.contrib import django
@@ -75,6 +76,45 @@ def test_a_wrong_url_is_refused(url, why, tmp_path, monkeypatch):
             make(url.replace("HIDDEN", HIDDEN).replace("ADDRESS", free_addresses(1)[0]))
         assert HIDDEN not in "".join(traceback.format_exception(caught.value))
     assert not list(tmp_path.iterdir())
+
+
+def coordinator(url, **options):
+    found = get_coordinator(url, b"member", **options)
+    found.start()
+    found.stop()
+
+
+@pytest.mark.parametrize(
+    ("make", "warning"),
+    [
+        (
+            lambda url: django.ReplidictCache(f"{url}&prefix=a/", {"OPTIONS": {"prefix": "b/"}}),
+            "'prefix' is given twice",
+        ),
+        (lambda url: django.ReplidictCache("here", {"OPTIONS": {"path": "there"}}), "'path' is given"),
+        (lambda url: django.ReplidictCache(url, {"TIMEOUT": 1, "timeout": 2}), "'TIMEOUT' is given"),
+        (lambda url: django.ReplidictCache(url, {"OPTION": {"pickle": True}}), "ignores 'OPTION'"),
+        (lambda url: django.ReplidictCache("", {}), "no LOCATION"),
+        (lambda url: django.ReplidictCache(url, {"TIMEOUT": "1h"}), "TIMEOUT='1h' is not a number"),
+        (lambda url: django.ReplidictCache(url, {"OPTIONS": {"MAX_ENTRIES": "10k"}}), "'10k' is not a number"),
+        (lambda url: django.ReplidictCache(url, {"OPTIONS": {"pickle": "False"}}), "turns pickling on"),
+        (lambda url: ReplidictCache(url, pickle="0"), "turns pickling on"),
+        (lambda url: ReplidictJobStore(url, pickle="no").shutdown(), "turns pickling on"),
+        (lambda url: ReplidictCache(f"{url}&prefix=a/", prefix="b/"), "'prefix' is given"),
+        (lambda url: ReplidictStore(url, share=True), "'share' is given"),
+        (
+            lambda url: ReplidictStore(url, heartbeat=0.02, options=Options(heartbeat=0.01)),
+            "'heartbeat' is given twice",
+        ),
+        (lambda url: ReplidictStorage(f"{url}&timeout=3", timeout=4), "'timeout' is given"),
+        (lambda url: Section.parse({"data_dir": "replidict:///data?zone=a", "zone": "b"}), "'zone' is given"),
+        (lambda url: coordinator(f"{url}&timeout=30", timeout=40), "'timeout' is given"),
+    ],
+)
+def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
+    """Released programs may rely on how these settings are read, so they only get a warning."""
+    with pytest.warns(UserWarning, match=warning):
+        make(f"replidict://{tmp_path}?share=false")
 
 
 def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):

@@ -345,7 +345,7 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
         )
     with _blaming_the_setting():
         arguments = {name: argument_of(name, value) for name, value in setting.items()}
-        arguments = with_files(settings_of(arguments.get("path"), arguments))
+        arguments = with_files(settings_of(arguments.pop("path", None), arguments))
     prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
     ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
