@@ -14,7 +14,7 @@ import mmap
 import os
 import re
 import sqlite3
-import sys
+import struct
 from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
@@ -42,6 +42,9 @@ EXTRA = "-extra"
 
 UNREADABLE = -1
 """The `index` of a snapshot that can't be read."""
+
+_MARK = struct.Struct("<qq")  # index, term
+_OLD_MARK = struct.Struct(">qq")  # as releases before 0.8.0 wrote it on big-endian machines
 
 _NAME = re.compile(rf"(\d{{12,}})-(\d{{8}}T\d{{6}}Z)(?:{EXTRA})?\.db")
 
@@ -131,23 +134,21 @@ class CommitMark:
         """Open or create the file. Raises `OSError`."""
         known = self.read(path)
         with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=private) as file:
-            file.write(b"".join(number.to_bytes(8, sys.byteorder) for number in known))  # this allocates the space
-            self._map = mmap.mmap(file.fileno(), 16)
-        self._numbers = memoryview(self._map).cast("Q")
+            file.write(_MARK.pack(*known))  # this allocates the space
+            self._map = mmap.mmap(file.fileno(), _MARK.size)
 
     def note(self, index: int, term: int) -> None:
         """Record that this entry is committed."""
-        self._numbers[1] = term
-        self._numbers[0] = index
+        self._map[:] = _MARK.pack(index, term)
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        self._numbers.release()
         self._map.close()
 
     @staticmethod
     def read(path: Path) -> tuple[int, int]:
-        """Return the index and the term, or zeros if there is no such file. Raises `OSError`."""
+        """Return the index and the term, or zeros if there is no such file. If it is damaged, they are wrong, but
+        SQLite can still compare them. Raises `OSError`."""
         last = None
         while True:  # until two reads agree, because the node may be changing a number
             try:
@@ -155,5 +156,7 @@ class CommitMark:
             except FileNotFoundError:
                 return 0, 0
             if content == last:
-                return int.from_bytes(content[:8], sys.byteorder), int.from_bytes(content[8:16], sys.byteorder)
+                content = content.ljust(_MARK.size, b"\0")
+                readings = _MARK.unpack_from(content), _OLD_MARK.unpack_from(content)
+                return min(readings, key=lambda numbers: max(map(abs, numbers)))  # the wrong order gives huge numbers
             last = content

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import datetime as dt
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -49,7 +48,7 @@ When: TypeAlias = int | dt.datetime | None
 TRIES = 5
 """How often a read begins if files vanish under it, because they are being merged or pruned."""
 
-_NEVER = sys.maxsize
+_NEVER = 2**63 - 1
 
 
 def has_vanished(error: Exception) -> bool:

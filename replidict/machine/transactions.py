@@ -64,12 +64,20 @@ def add(left: object, right: object) -> Number:
     b = number(right)
     if isinstance(a, Decimal) or isinstance(b, Decimal):
         return _exact(a, b)
-    total = float(a) + float(b)
-    if math.isnan(total):
-        return _NAN
-    if math.isinf(total) and math.isfinite(a) and math.isfinite(b):
-        raise OverflowError("the sum is larger than a float can be")
-    return total
+    total = _float_sum(float(a), float(b))
+    return _NAN if math.isnan(total) else total
+
+
+def _float_sum(a: float, b: float) -> float:
+    """Return `a + b`, rounded once. On i386, the processor rounds twice: first to 80 bits, and then to 64."""
+    if not (a and b and math.isfinite(a) and math.isfinite(b)):
+        return a + b
+    a_numerator, a_denominator = a.as_integer_ratio()
+    b_numerator, b_denominator = b.as_integer_ratio()
+    try:
+        return (a_numerator * b_denominator + b_numerator * a_denominator) / (a_denominator * b_denominator)
+    except OverflowError:
+        raise OverflowError("the sum is larger than a float can be") from None
 
 
 def number(value: object) -> Number:

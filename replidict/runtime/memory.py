@@ -113,6 +113,8 @@ else:
         with suppress(OSError, ValueError):
             yield os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield from cgroup_limits()
+        if sys.maxsize < 2**32:
+            yield sys.maxsize  # a process of 32 bits has addresses for 2 to 4 GiB
 
     @lru_cache(1)
     def _resident_limit(period: int) -> int:

@@ -5,6 +5,7 @@ import json
 import pickle
 import random
 import shutil
+import struct
 import tarfile
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from replidict import Archive, HistoryLost, Options, ReplicatedDict, StorageError
 from replidict.archive import sources
 from replidict.archive.files import listing
+from replidict.archive.node_files import COMMITTED, CommitMark
 from replidict.node import local_history
 from replidict.testing import Cluster, cluster
 from tests.support.clusters import QUICK, standing_still, wait_until
@@ -217,6 +219,26 @@ def path(tmp_path):
                 history = runner_of(d).parts.history
                 history._writer.submit(history._write_due).result()
     return tmp_path / "d"
+
+
+@pytest.mark.parametrize("order", ["<", ">"])
+def test_the_commit_mark_is_read_in_either_byte_order(tmp_path, order):
+    """Earlier releases wrote it in their machine's order. It is now always little-endian."""
+    file = tmp_path / COMMITTED
+    file.write_bytes(struct.pack(f"{order}QQ", 2**32, 7))
+    assert CommitMark.read(file) == (2**32, 7)
+    CommitMark(file).close()
+    assert file.read_bytes() == struct.pack("<QQ", 2**32, 7)
+
+
+@pytest.mark.parametrize("at", [0, 7, 8, 15])
+def test_a_flipped_bit_in_the_commit_mark_is_harmless(path, at):
+    """The highest bit made a number too large for SQLite."""
+    (file,) = path.glob(f"history/*/{COMMITTED}")
+    content = bytearray(file.read_bytes())
+    content[at] ^= 0x80
+    file.write_bytes(content)
+    assert Archive(path).at()["k"] == 60
 
 
 def test_a_missing_segment_is_named(path):

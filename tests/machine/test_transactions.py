@@ -124,6 +124,9 @@ def test_what_cannot_be_read_changes_nothing() -> None:
         (1, 0.5, 1.5),
         (0.5, 1, 1.5),
         (0.1, 0.2, 0.1 + 0.2),
+        (1e16, 2.9999, 10_000_000_000_000_002.0),  # rounding twice, as i386 does, gives 4 at the end
+        (5e-324, -5e-324, 0.0),
+        (-0.0, -0.0, -0.0),
         (-0.0, 0, 0.0),
         (math.inf, 1, math.inf),
         (1, Decimal("0.10"), Decimal("1.10")),
