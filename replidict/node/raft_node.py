@@ -610,6 +610,8 @@ class RaftNode(DictCopy, EngineListener):
         self._refuse_calls(failure)
         if isinstance(failure, StorageError):
             self.store.file.fail(failure)
+        else:
+            self._last_run.note_closed()
         with ExitStack() as ends:  # these run in reverse order, even if one of them raises
             ends.callback(self.store.close)
             ends.callback(self.scrubber.close)

@@ -31,6 +31,7 @@ from replidict.runtime import nonblocking
 
 if sys.platform == "win32":
     import msvcrt
+    import winreg
 else:
     import fcntl
     import resource
@@ -45,21 +46,59 @@ DIRECTORY = getattr(os, "O_DIRECTORY", 0)
 OPEN_FILES_STAY = sys.platform == "win32"
 """True if the system prevents open files from being removed or renamed (rule 1)."""
 
+FSYNC_STOPS_IN_CACHE = sys.platform == "darwin"
+"""True if `fsync` leaves the data in the disk's cache, where a power cut loses it. `sync_descriptor` never does."""
+
+# Constants of macOS that Python may lack.
+_MACOS_OFD_SETLK = 90
+_MACOS_SO_NWRITE = 0x1024
+
 # `clock` is set at import, so that deadlines still work in tests that freeze time by patching the `time` module.
 if sys.platform == "win32":
     clock: Callable[[], float] = time.perf_counter  # `monotonic` advances in steps of 16 ms
 else:
     clock = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-"""Returns the time in seconds on this machine's monotonic clock. On Linux and Windows, the clock keeps running while
-the machine is suspended, so an expired lease can't seem valid afterwards."""
+"""Returns the time in seconds on this machine's monotonic clock. On Linux, macOS and Windows, the clock keeps running
+while the machine is suspended, so an expired lease can't seem valid afterwards."""
 
 
 def boot_id() -> str | None:
-    """Return an id that two processes share only if their `clock` is the same one, or None if that can't be known.
-
-    On Linux, this consists of the kernel's boot id and the offsets of this process's time namespace.
-    """
+    """Return an id that two processes share only if their `clock` is the same one, or None if that can't be known."""
     try:
+        return _boot_id()
+    except (OSError, ImportError, AttributeError):  # `ctypes` or a function of the C library may be missing
+        return None
+
+
+if sys.platform == "win32":
+
+    def _boot_id() -> str | None:
+        """Return the id of this installation of Windows, the machine's name, and how often it has booted."""
+        machine = _registry_value(r"SOFTWARE\Microsoft\Cryptography", "MachineGuid")
+        memory = r"SYSTEM\CurrentControlSet\Control\Session Manager\Memory Management"
+        boots = _registry_value(rf"{memory}\PrefetchParameters", "BootId")
+        return f"{machine} {socket.gethostname()} {boots}"
+
+    def _registry_value(path: str, name: str) -> object:
+        with winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, path, access=winreg.KEY_READ | winreg.KEY_WOW64_64KEY) as key:
+            return winreg.QueryValueEx(key, name)[0]
+
+elif sys.platform == "darwin":
+
+    def _boot_id() -> str | None:
+        """Return the id that the kernel draws at each boot."""
+        import ctypes
+
+        found = ctypes.create_string_buffer(64)
+        size = ctypes.pointer(ctypes.c_size_t(len(found)))
+        if ctypes.CDLL(None).sysctlbyname(b"kern.bootsessionuuid", found, size, None, ctypes.c_size_t(0)):
+            return None
+        return found.value.decode() or None
+
+else:
+
+    def _boot_id() -> str | None:
+        """Return Linux's boot id and the offsets of this process's time namespace."""
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         namespaces = Path("/proc/self/ns")
         if "time" not in {each.name for each in namespaces.iterdir()}:
@@ -67,8 +106,6 @@ def boot_id() -> str | None:
         if (namespaces / "time").readlink() != (namespaces / "time_for_children").readlink():
             return None  # only the offsets of the namespace for children can be read
         return " ".join([boot, *Path("/proc/self/timens_offsets").read_text().split()])
-    except OSError:
-        return None
 
 
 SECONDS_MAX = 9_223_372_036
@@ -149,10 +186,13 @@ def unlock(descriptor: int) -> None:
 def share_range(descriptor: int, start: int, length: int, *, held: bool = True) -> None:
     """Take or release a read lock on some bytes of a file. Unlike an ordinary POSIX lock, it stays if the process
     closes another descriptor of the file. Does nothing if the system or the file system has no such locks."""
-    if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
-        request = struct.pack("hhqqi0q", fcntl.F_RDLCK if held else fcntl.F_UNLCK, os.SEEK_SET, start, length, 0)
+    if sys.platform != "win32":
+        kind = fcntl.F_RDLCK if held else fcntl.F_UNLCK
         with suppress(OSError):
-            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, request)
+            if sys.platform == "darwin":
+                fcntl.fcntl(descriptor, _MACOS_OFD_SETLK, struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET))
+            elif sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
+                fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, start, length, 0))
 
 
 def drop_cached(descriptor: int, start: int = 0, length: int = 0) -> None:
@@ -268,9 +308,11 @@ def listen_alone(sock: socket.socket) -> None:
 def unacknowledged_bytes(sock: socket.socket) -> int:
     """Return how many bytes a TCP socket has accepted that have not reached the other machine, or 0 if the system
     doesn't tell."""
-    if sys.platform == "linux":
-        with suppress(OSError):
+    with suppress(OSError):
+        if sys.platform == "linux":
             return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        if sys.platform == "darwin":
+            return sock.getsockopt(socket.SOL_SOCKET, _MACOS_SO_NWRITE)
     return 0
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -22,7 +21,7 @@ from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import path_in_url, sqlite_uri, sync
+from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
 from replidict.storage.write_ahead_log import (
@@ -125,8 +124,9 @@ def connect(
         unless_whole.callback(db.close)
         synchronous = 2 if durability == "fsync" else 1
         pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
-        if sys.platform == "darwin":
-            pragmas += [("fullfsync", 1, 1), ("checkpoint_fullfsync", 1, 1)]
+        if FSYNC_STOPS_IN_CACHE:
+            # Checkpoints only need their writes kept in order. For commits, see `WriteAheadLog.finish_commit`.
+            pragmas.append(("checkpoint_fullfsync", 1, 1))
         for pragma, value, expected in pragmas:
             db.execute(f"PRAGMA {pragma} = {value}")
             (actual,) = db.execute(f"PRAGMA {pragma}").fetchone()

@@ -4,7 +4,7 @@ holder. A command that starts the node learns from it which limits the directory
 Rules:
 
 1. The file counts only for the same node, under the same boot id, and if the boot clock has not gone back. So it is
-   never synced: after a power cut it doesn't count anyway. If it is missing or damaged, expiry is merely late.
+   never synced. If it is missing or damaged, expiry is merely late.
 2. It stores an offset: the cluster's time minus the boot clock. The offset must never be too large for the entries in
    the log, or keys would expire early. So a smaller offset is written before the entries that come with it, and the
    file doesn't count if the log has entries of a later term, for instance because an older release ran in between.
@@ -12,6 +12,8 @@ Rules:
 4. The earlier processes are dead if they had this very directory, because this process now has its lock. A copy of the
    directory proves nothing.
 5. The limits count under any boot id. An earlier release drops them when it runs, so they are never out of date.
+6. Under another boot id, or without one, the downtime is unknown. But a node that was closed goes on from the cluster's
+   time at which it stopped. Otherwise keys would never expire in runs that end before their first `Tick`.
 
 The offset has the same effect as storing the time with each log entry, but a write needs no further system call.
 """
@@ -22,6 +24,7 @@ import os
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from math import ceil, floor
 from pathlib import Path
 
 import msgspec
@@ -63,13 +66,15 @@ class _RunRecord(msgspec.Struct):
     The wait is void if an earlier release has run since. So each release needs a new name for this field."""
     limits: dict[str, int | None] = {}
     """The `LIMITS` with which a program last ran the node, if that has no address."""
+    is_closed: bool = False
+    """Whether the node was closed at `written_at` (rule 6)."""
 
 
 class LastRun:
     """What the previous run of a node has recorded, and what this one records for the next."""
 
     def __init__(self, store: Store, directory: Path, boot_id: str | None, clock: Callable[[], float]) -> None:
-        """`clock` is the boot clock. If `boot_id` is None, only the limits are recorded."""
+        """`clock` is the boot clock. `boot_id` is None if the system has none."""
         self._path = directory / NAME
         self._clock = clock
         self._known_boot = boot_id is not None
@@ -87,6 +92,8 @@ class LastRun:
             if last.directory == run.directory:
                 run.leases = last.leases
                 run.wait_for_programs = last.wait_for_programs
+        elif last is not None and last.is_closed and last.node == node and self._covers(last, store):
+            self._go_on_from(last)
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
@@ -97,6 +104,12 @@ class LastRun:
     def _covers(last: _RunRecord, store: Store) -> bool:
         """Whether the recorded offset is valid for all entries in the log (rule 2)."""
         return store.log.last_term <= last.term <= store.member.term
+
+    def _go_on_from(self, last: _RunRecord) -> None:
+        """Set the offset as if no time had passed since the node was closed (rule 6)."""
+        if last.offset is not None:
+            self._run.term = last.term
+            self._run.offset = last.offset + floor(last.written_at * 1000) - ceil(self._clock() * 1000)
 
     @property
     def offset(self) -> int | None:
@@ -135,13 +148,14 @@ class LastRun:
     def note_limits(self, options: Options) -> None:
         """Record the limits with which a program runs the node (rule 5)."""
         self._run.limits = {name: getattr(options, name) for name in LIMITS}
-        self._save()
+        self._write()
+
+    def note_closed(self) -> None:
+        """Record when the node was closed (rule 6)."""
+        self._run.is_closed = True
+        self._write()
 
     def _write(self) -> None:
-        if self._known_boot:
-            self._save()
-
-    def _save(self) -> None:
         if _inode(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
         create = self._create

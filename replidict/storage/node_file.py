@@ -93,17 +93,22 @@ class NodeFile:
         self.db.execute("BEGIN IMMEDIATE")
         yield
         self.db.execute("COMMIT")
-        self.commits += 1
+        self._finish_commit()
         self._tend_wal()
 
     def count_commit(self, size: int, *, is_small: bool) -> None:
         """Account for about `size` bytes that were committed without `transaction`. After a small commit, the
         write-ahead log is examined only if that is due, which saves a system call."""
-        self.commits += 1
+        self._finish_commit()
         self.space.unmeasured -= size
         self._wal_due_in -= size
         if not is_small or self._wal_due_in < 0:
             self._tend_wal()
+
+    def _finish_commit(self) -> None:
+        self.commits += 1
+        if self.wal is not None:
+            self.wal.finish_commit()
 
     def put_metadata(self, **metadata: object) -> None:
         """Write these rows of the table `fact` in the caller's transaction."""

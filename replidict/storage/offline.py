@@ -26,7 +26,15 @@ from replidict.protocol.peer_messages import Entry
 from replidict.runtime.operating_system import lock, sqlite_uri
 from replidict.storage import atomic_files, directory, schema
 from replidict.storage.damage import FAILURES, damaged, is_damage
-from replidict.storage.database import check_format, check_inside, check_log, check_outside, connect, is_unsynced
+from replidict.storage.database import (
+    check_format,
+    check_inside,
+    check_log,
+    check_outside,
+    connect,
+    is_unsynced,
+    refusing,
+)
 from replidict.storage.directory import FILE_NAME, Directory, read_note
 from replidict.storage.directory_lock import in_use, is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
@@ -600,6 +608,9 @@ class Survivors:
                     f"{file}: could not be recovered, and is as it was: {error}. Make sure the disk has "
                     "space and is healthy, then do it again"
                 ) from error
+            assert db.wal is not None
+            with refusing(file):
+                db.wal.finish_commit()
 
 
 def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:

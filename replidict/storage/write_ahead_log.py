@@ -54,6 +54,7 @@ from typing import BinaryIO, Literal
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
+    FSYNC_STOPS_IN_CACHE,
     OPEN_FILES_STAY,
     allocate,
     drop_cached,
@@ -61,6 +62,7 @@ from replidict.runtime.operating_system import (
     read_from_disk,
     share_range,
     sqlite_uri,
+    sync_descriptor,
 )
 from replidict.storage import high_water_mark, schema
 from replidict.storage.damage import sqlite_code
@@ -207,10 +209,10 @@ def presize(file: Path, page_bytes: int, synced: bool) -> None:
     with open(wal_of(file), "r+b", buffering=0) as wal:
         try:
             if synced:
-                os.fsync(wal.fileno())  # or a power cut could leave a mix of zeros and the frames of the previous run
+                sync_descriptor(wal.fileno())  # or a power cut could leave a mix of zeros and the previous run's frames
                 for _ in range(0, log_bytes(page_bytes), _ZEROS):
                     wal.write(bytes(_ZEROS))
-                os.fsync(wal.fileno())
+                sync_descriptor(wal.fileno())
             else:
                 allocate(wal.fileno(), log_bytes(page_bytes))
         except OSError as error:
@@ -288,6 +290,15 @@ class WriteAheadLog:
     def _committed(self) -> tuple[int, bytes]:
         """Return how many frames are committed, and their salts."""
         return _INDEX_HEADER.unpack(read_at(self._index.fileno(), _INDEX_HEADER.size, 0))
+
+    def finish_commit(self) -> None:
+        """Make the last commit survive a power cut. Call this after each one (rule 1).
+
+        On macOS, SQLite's own sync ends in the disk's cache. `PRAGMA fullfsync` is no remedy: Apple's build of SQLite
+        is reported to use `F_BARRIERFSYNC` for it, which only keeps the writes in order.
+        """
+        if FSYNC_STOPS_IN_CACHE and self.mark is not None:
+            sync_descriptor(self._log.fileno())
 
     def after_commit(self, db: sqlite3.Connection, level: int) -> int:
         """Record the log's size and run a checkpoint, if these are due. `level` is the feature level of the file.

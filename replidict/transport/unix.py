@@ -189,7 +189,11 @@ def peer_of(sock: socket.socket) -> tuple[int, int | None]:
         pid, uid, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         return uid, pid
     data = sock.getsockopt(0, 1, 76)  # LOCAL_PEERCRED gives `struct xucred`: version, uid, groups
-    return struct.unpack_from("II", data)[1], None
+    _, uid = struct.unpack_from("II", data)
+    if sys.platform == "darwin":
+        with suppress(OSError):  # the other end has been closed
+            return uid, sock.getsockopt(0, 2)  # LOCAL_PEERPID
+    return uid, None
 
 
 def process_at(sock: socket.socket) -> int | None:
