@@ -19,7 +19,7 @@ FOLDER = ROOT / ".venv" / "windows"
 PYTHON = FOLDER / "python"
 VERSION = "3.11"  # later versions identify the system in a way that Debian's Wine lacks
 
-TOOLS = ["pytest", "hypothesis", "trustme", "httpx2", "cryptography<43"]
+TOOLS = ["pytest", "psutil", "hypothesis", "trustme", "httpx2", "cryptography<43"]
 """What the tests need. Later releases of cryptography don't run under Debian's Wine."""
 
 SUITE = [

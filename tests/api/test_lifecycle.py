@@ -70,6 +70,7 @@ from tests.support.clusters import (
 from tests.support.concurrency import in_child, in_threads, raised_by, run
 from tests.support.descriptors import open_descriptors
 from tests.support.internals import copy_of, runner_of
+from tests.support.platforms import needs_full_device
 
 OVERRUN = 0.5
 """How long a call may take beyond its timeout here, in seconds. Other processes may be using the processor. The
@@ -789,6 +790,7 @@ def test_on_stop_is_not_called_by_close(open_dict: Opener) -> None:
     assert not [each for each in threading.enumerate() if each.name.startswith("on_stop")] and told == []
 
 
+@needs_full_device
 def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If `close` can't remove an incomplete snapshot, because the disk is full, it logs that, returns, and frees the
     directory."""
@@ -810,6 +812,7 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     assert not (tmp_path / INCOMING).exists()
 
 
+@needs_full_device
 def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
     """If the disk is full, writing an incoming snapshot fails at once, not only when the file is closed."""
     (tmp_path / "full").symlink_to("/dev/full")

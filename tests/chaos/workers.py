@@ -28,7 +28,7 @@ from replidict import ReplicatedDict
 from tests.chaos.account import Account, distribution
 from tests.chaos.loops import Loops
 from tests.support.clusters import credentials, wait_until
-from tests.support.processes import ROOT, own_addresses, state_of
+from tests.support.processes import ROOT, is_idle, own_addresses
 from tests.support.share import is_alive, is_free, kill_node, node_processes
 
 TIMEOUT = 60.0
@@ -133,8 +133,8 @@ class HostOfWorkers:
     def await_idle(self) -> None:
         """Wait until no worker is still busy with a request that it has answered. uWSGI calls `exit` in its signal
         handler, which deadlocks if the signal has interrupted `free`."""
-        workers = [Path(f"/proc/{pid}") for pid in self.pids]
-        wait_until(lambda: set(map(state_of, workers)) <= set("SZ"), "the workers are idle", TIMEOUT)
+        workers = list(self.pids)
+        wait_until(lambda: all(map(is_idle, workers)), "the workers are idle", TIMEOUT)
 
     def close(self) -> None:
         """Stop the server if it is still running."""

@@ -10,8 +10,8 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
+import psutil
 import pytest
 
 from replidict import ReplicatedDict
@@ -21,16 +21,19 @@ from replidict.runtime.threads import clock
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
 from tests.support.command import run
 from tests.support.internals import copy_of
-from tests.support.processes import processes, start_all
+from tests.support.platforms import needs_linux
+from tests.support.processes import processes, start_all, state_of
 from tests.support.serving import COMMAND, environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")]
 
 FAMILY = """sleep 600 & child=$!
     step=$(timeout 600 sh -c 'sleep 600 > /dev/null & echo $!')
     daemon=$(setsid sh -c 'sleep 600 > /dev/null & echo $!')
     echo $$ $child $step $daemon; wait"""
 """A script that prints the ids of itself, its child, an orphan in another process group, and a daemon."""
+if sys.platform != "linux":
+    FAMILY = "sleep 600 & echo $$ $!; wait"  # processes outside the group can't be found there
 
 
 @pytest.fixture
@@ -60,16 +63,9 @@ def start():
         yield start
 
 
-def state_of(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "Z"
-
-
 def wait_until_gone(pids):
     assert pids
-    wait_until(lambda: all(state_of(pid) == "Z" for pid in pids), "the command's processes have ended", 30)
+    wait_until(lambda: all(state_of(int(pid)) == "zombie" for pid in pids), "the command's processes have ended", 30)
 
 
 def test_streams_token_and_status(d, start):
@@ -145,6 +141,7 @@ def default_signals():
         signal.signal(number, signal.SIG_DFL)
 
 
+@needs_linux("the program `timeout`")
 def test_the_group_dies_with_replidict(d, start):
     """After `kill -9`, the command and its children are killed long before the lock expires, also under `timeout`."""
     process = start(d, ["timeout", "600", "sh", "-c", f"trap '' TERM HUP; {FAMILY}"], "--ttl", "600")
@@ -185,10 +182,11 @@ def test_only_an_interrupted_replidict_dies_of_sigint(d, start, target, status):
 
 
 def parent_of(pid):
-    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    return psutil.Process(int(pid)).ppid()
 
 
 @pytest.mark.parametrize("victim", ["replidict", "watchdog", "command"])
+@needs_linux("a subreaper")
 def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
     """Whichever of the three processes is ended from outside, all descendants have ended before the next holder."""
     process = start(d, FAMILY, "--ttl", "600")
@@ -200,21 +198,23 @@ def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
     }[victim]
     os.kill(pid, number)
     with d.lock("job"):
-        assert [state_of(pid) for pid in pids] == ["Z"] * 4
+        assert [state_of(int(pid)) for pid in pids] == ["zombie"] * 4
     assert process.wait(60) == status
 
 
+@needs_linux("F_SETSIG")
 def test_replidict_and_its_watchdog_are_killed_together(d, start):
     """The kernel then kills the command's process group."""
     process = start(d, "sleep 600 & echo $$ $!; wait", "--ttl", "600")
     pids = process.stdout.readline().split()
     process.send_signal(signal.SIGSTOP)
-    wait_until(lambda: state_of(process.pid) == "T", "it is stopped")
+    wait_until(lambda: state_of(process.pid) == "stopped", "it is stopped")
     os.kill(parent_of(pids[0]), signal.SIGKILL)
     process.kill()
     wait_until_gone(pids)
 
 
+@needs_linux("a subreaper")
 def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
     """So does a child that `replidict` has inherited, which is none of the command's."""
     with subprocess.Popen(["sleep", "600"]) as stranger:
@@ -225,11 +225,12 @@ def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
             stranger.kill()
     process = start(d, FAMILY.removesuffix("wait"))
     *others, daemon = process.stdout.readline().split()
-    assert process.wait(60) == 0 and state_of(daemon) != "Z"
+    assert process.wait(60) == 0 and state_of(int(daemon)) != "zombie"
     os.kill(int(daemon), signal.SIGKILL)
-    assert [state_of(pid) for pid in others] == ["Z"] * 3
+    assert [state_of(int(pid)) for pid in others] == ["zombie"] * 3
 
 
+@needs_linux("the program `setsid`")
 def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
     """The last line of a script starts a daemon, which gets its own session only after the script has ended."""
     monkeypatch.setattr("replidict.command.lock.LEFTOVER_SECONDS", 60.0)
@@ -239,6 +240,7 @@ def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
+@needs_linux("a process's signals and first environment in /proc")
 def test_the_command_inherits_what_the_caller_gave(d, locale):
     """Its environment, ignored and blocked signals and descriptors are the same as without the lock."""
 
@@ -324,6 +326,7 @@ def test_a_paused_replidict(d, start):
     assert process.wait(60) == 76
 
 
+@needs_linux("the program `setsid`")
 def test_a_terminal(d, tmp_path):
     """In an interactive shell, the command reads the terminal, also in a pipeline, and Ctrl-Z, `fg` and Ctrl-C work."""
     import pty
@@ -372,6 +375,7 @@ def test_a_terminal(d, tmp_path):
         shell.wait()
 
 
+@needs_linux("/proc, and the program `flock`")
 def test_commands_never_overlap(tmp_path, start):
     """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also
     take a lock of the kernel, which they can't get while any process of another command is alive."""

@@ -53,6 +53,7 @@ from tests.support.clusters import (
     without_a_quorum,
 )
 from tests.support.command import out, run
+from tests.support.platforms import needs_full_device
 from tests.support.serving import COMMAND, environment
 from tests.support.values import same, values
 from tests.support.wire import SECRET, Certificates
@@ -284,6 +285,7 @@ def test_closed_standard_output(nodes: list[Dict]) -> None:
     assert nodes[0].get(KEY, linearizable=True) == "w"
 
 
+@needs_full_device
 def test_other_standard_streams_that_fail(nodes: list[Dict], tmp_path: Path) -> None:
     """A full disk behind a standard stream, or a closed one, causes no traceback, and the exit status stays right."""
     nodes[0][KEY] = "v"

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main
@@ -75,21 +76,20 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     assert list(files.iterdir()) == []
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="finds the processes in /proc")
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     """A run that is interrupted ends its nodes, removes their files, and prints no traceback."""
     command = [sys.executable, "-m", "benchmarks", "--directory", str(tmp_path)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
             wait_until(lambda: list(tmp_path.glob("*/*/n0")), "a node has started", 120)
-            nodes = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            nodes = psutil.Process(process.pid).children()
             process.send_signal(signal.SIGINT)
             _, errors = process.communicate(timeout=120)
         finally:
             process.kill()
     assert process.returncode == 128 + signal.SIGINT
     assert "Traceback" not in errors
-    assert nodes and not any(is_alive(int(pid)) for pid in nodes)
+    assert nodes and not any(is_alive(node.pid) for node in nodes)
     assert list(tmp_path.iterdir()) == []
 
 

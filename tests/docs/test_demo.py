@@ -19,6 +19,7 @@ import pytest
 from examples.settings import DEFAULTS, reload_on_change
 from replidict import Options, ReplicatedDict
 from tests.support.clusters import wait_until
+from tests.support.processes import command_lines
 
 pytestmark = pytest.mark.slow
 
@@ -66,15 +67,7 @@ def example(name: str, temporary: Path, *arguments: str, by_path: bool = False) 
 
 def running(temporary: Path) -> list[str]:
     """The command lines of the processes that work in this directory."""
-    found = []
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            command = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            continue  # it has just ended
-        if str(temporary) in command:
-            found.append(command)
-    return found
+    return [line for line in map(" ".join, command_lines().values()) if str(temporary) in line]
 
 
 def assert_nothing_is_left(temporary: Path) -> None:

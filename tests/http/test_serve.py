@@ -24,6 +24,7 @@ from replidict.command.main import main
 from replidict.http import server
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import wait_until
+from tests.support.platforms import needs_linux
 from tests.support.serving import (
     COMMAND,
     Serve,
@@ -146,6 +147,7 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
             reads(urls[leading], "k", number.name)
 
 
+@needs_linux("limits for another process")
 def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
     """A node that can't write to its disk any more exits with status 5, and says what failed."""
     with solo(tmp_path) as (node, _, url):

@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 import shutil
 import signal
-import sys
 
 import pytest
 
 from tests.support.clusters import wait_until
+from tests.support.platforms import needs_many_loopbacks
 from tests.support.serving import Serve, all_closed, code, curl, is_ready, ports, run, status
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+@needs_many_loopbacks
 def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
     port, *http = ports(4)
     addresses = [f"127.0.0.{number}:{port}" for number in (2, 3, 4)]

@@ -7,9 +7,10 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from tests.support.platforms import needs_linux
 from tests.support.serving import ROOT, environment, ports
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs SIGTERM and /proc")
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
 
 HANG = """
 import ctypes, itertools, operator
@@ -45,6 +46,7 @@ def serving(tmp_path, preparation, until):
             process.kill()
 
 
+@needs_linux("a pipe that is opened again through /proc")
 def test_nobody_reads_the_log(tmp_path):
     """The node is closed in order all the same."""
     with serving(tmp_path, "", b"HTTP on") as (process, _, pipe):

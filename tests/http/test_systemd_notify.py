@@ -11,6 +11,7 @@ import pytest
 
 from replidict.runtime.systemd import notify
 from tests.support.clusters import free_addresses
+from tests.support.platforms import needs_linux
 from tests.support.serving import Serve, all_closed, code
 
 
@@ -35,6 +36,7 @@ def test_a_manager_that_is_gone_does_no_harm(
     assert "can't send READY=1" in caplog.text
 
 
+@needs_linux("systemd's sockets, with their long or abstract names")
 @pytest.mark.parametrize("abstract", [False, True])
 def test_a_node_says_when_it_is_ready_and_when_it_stops(abstract: bool, tmp_path: Path) -> None:
     """READY=1 is sent when HTTP answers, even if the other founders are missing. STOPPING=1 is sent after SIGTERM.

@@ -22,7 +22,8 @@ class Follower:
         self.restart()
 
     def restart(self):
-        store = SimpleNamespace(identity=SimpleNamespace(cluster_id="c", node_id="n"), log=self.log, term=2)
+        member = SimpleNamespace(identity=SimpleNamespace(cluster_id="c", node_id="n"), term=2)
+        store = SimpleNamespace(member=member, log=self.log)
         engine = SimpleNamespace(clock=lambda: self.seconds, log=self.log, state=SimpleNamespace(term=2))
         self.clock = ClockKeeper(engine, opened(), LastRun(store, self.directory, "boot", engine.clock))
 

@@ -51,7 +51,7 @@ assert guard.refusal is None, guard.refusal
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")
+@pytest.mark.skipif(sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")
 def test_freed_memory_is_released_before_anything_is_refused():
     """Evicted values leave holes in the heap, which count towards a container's limit."""
     subprocess.run([sys.executable, "-c", FRAGMENTS], check=True, timeout=120)

@@ -14,6 +14,7 @@ from replidict.server import node_runner
 from replidict.storage import last_run
 from tests.support.clusters import node_of
 from tests.support.concurrency import run
+from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.skipif(operating_system.boot_id() is None, reason="this system has no boot id")
 
@@ -58,6 +59,19 @@ def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
     assert hours_counted(path) == 0
 
 
+def test_short_runs_add_up_without_a_boot_id(path, monkeypatch):
+    """The time for which a node was open counts, although it has logged no `Tick`. The time in between doesn't."""
+    shift = 0
+    monkeypatch.setattr(node_runner, "boot_id", lambda: None)
+    monkeypatch.setattr(node_runner, "clock", lambda: operating_system.clock() + shift)
+    for _ in range(3):
+        with ReplicatedDict(path):
+            shift += 2
+        shift += HOUR
+    with ReplicatedDict(path) as d:
+        assert 6 <= 10 * HOUR - d.ttl("long") < HOUR
+
+
 def test_nothing_counts_after_a_restore(path, shift_clock):
     """That is so even if the old node's record finds its way into the new directory."""
     ReplicatedDict.restore(path.with_name("backup"), path.with_name("restored"))
@@ -98,6 +112,7 @@ def test_the_wall_clock_does_not_count(path, monkeypatch):
     assert hours_counted(path) == 0
 
 
+@needs_linux("time namespaces")
 def test_a_time_namespace_has_a_boot_id_of_its_own():
     """Processes share the id only if they share the boot clock."""
     program = [sys.executable, "-c", "from replidict.runtime.operating_system import boot_id; print(boot_id())"]

@@ -26,11 +26,10 @@ from replidict.version import LEVEL, OLDEST
 from tests.compat import old_release
 from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
 from tests.support.internals import runner_of
+from tests.support.platforms import needs_many_loopbacks
 from tests.support.processes import Process
 from tests.support.serving import run
 from tests.support.wire import SECRET
-
-needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 
 
 @pytest.fixture
@@ -148,7 +147,7 @@ def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start)
     assert [member.address for member in nodes[0].members() if not member.voter] == [addresses[0]]
 
 
-@needs_linux
+@needs_many_loopbacks
 def test_a_name_stands_for_all_its_addresses_and_members_keep_their_own_names(start, names, certificates):
     """The certificates are for the members' names, not for the IP addresses at which they are found."""
     port = free_addresses(1)[0].rpartition(":")[2]

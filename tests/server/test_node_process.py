@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 import trustme
 
@@ -22,6 +23,7 @@ import replidict
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.sharing import attached_runner, launcher
 from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
+from tests.support.processes import is_idle
 from tests.support.share import is_free, kill_node, node_processes, opened, running, served
 
 pytestmark = pytest.mark.slow
@@ -148,7 +150,7 @@ def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
         os.close(write)
         assert os.read(read, 1) == b""
         node = running(tmp_path / "d")
-        assert Path(f"/proc/{node}/cwd").readlink() == Path("/")
+        assert psutil.Process(node).cwd() == "/"
         assert os.getsid(node) != os.getsid(0)
     os.close(read)
 
@@ -156,8 +158,9 @@ def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
 def test_ps_shows_replidict_and_the_directory(tmp_path):
     """The command line of the node process names this package and the directory, and contains no code."""
     with opened(tmp_path / "d"):
-        _, *words = Path(f"/proc/{running(tmp_path / 'd')}/cmdline").read_text().split("\0")[:-1]
-    assert words == ["-PS", str(Path(replidict.__file__).parent / "server"), str(tmp_path / "d")]
+        words = psutil.Process(running(tmp_path / "d")).cmdline()
+    assert words[1] == "-PS" and "-c" not in words
+    assert words[-2:] == [str(Path(replidict.__file__).parent / "server"), str(tmp_path / "d")]
 
 
 def test_the_package_may_be_in_a_zip_file(tmp_path):
@@ -178,7 +181,7 @@ def test_a_default_timeout_for_sockets_has_no_effect(tmp_path, monkeypatch, defa
 
     def spawn_and_let_it_run(*arguments, **named):
         pid = spawn(*arguments, **named)
-        wait_until(lambda: Path(f"/proc/{pid}/stat").read_text().split()[2] in "SZ", "it has to wait, or has exited")
+        wait_until(lambda: is_idle(pid), "it has to wait, or has exited")
         return pid
 
     monkeypatch.setattr(os, "posix_spawn", spawn_and_let_it_run)
@@ -231,9 +234,10 @@ def test_the_secret_is_not_shown(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with opened(tmp_path / "d", address=address, secret=SECRET) as d:
         d["a"] = 1
-        node = Path(f"/proc/{running(tmp_path / 'd')}")
-        shown = [node / "cmdline", node / "environ", *(each for each in (tmp_path / "d").iterdir() if each.is_file())]
-        assert not [each for each in shown if SECRET.encode() in each.read_bytes()]
+        node = psutil.Process(running(tmp_path / "d"))
+        assert not [each for each in (*node.cmdline(), *node.environ().values()) if SECRET in each]
+        files = [each for each in (tmp_path / "d").iterdir() if each.is_file()]
+        assert not [each for each in files if SECRET.encode() in each.read_bytes()]
 
 
 def test_the_program_gets_the_errors_of_opening(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from tests.chaos import servers
 from tests.chaos.workers import HostOfWorkers
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.concurrency import run
+from tests.support.platforms import needs_linux
 from tests.support.serving import COMMAND, Serve, all_closed
 from tests.support.share import running
 
@@ -72,6 +73,7 @@ def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
 
 
 @needs_uwsgi
+@needs_linux("signals to a thread of another process")
 @pytest.mark.parametrize("options", [[], ["--lazy-apps"]])
 def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, options: list[str]) -> None:
     """A signal stops a worker even if the system delivers it to a thread of the dict."""

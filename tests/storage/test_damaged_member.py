@@ -27,6 +27,7 @@ from replidict.version import LEVEL
 from tests.support.clusters import STEADY, cluster, node_of, open_member, standing_still, wait_until
 from tests.support.repairs import wait_for_voters
 from tests.support.storage import FRAME, WAL, in_memory, rig, written
+from tests.support.syncs import around_syncs
 
 SEEDS = int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1"))
 
@@ -53,17 +54,17 @@ def put_files(directory: Path, files: Files) -> None:
 def noting_syncs(directory: Path) -> Iterator[dict[int, bytes]]:
     """Yield what each file in a directory held when Python last synced it, by its inode."""
     synced = {}
-    fsync = os.fsync
 
-    def noting_fsync(descriptor: int) -> None:
-        fsync(descriptor)
+    @contextmanager
+    def noting(descriptor: int) -> Iterator[None]:
+        yield
         inode = os.fstat(descriptor).st_ino
         for folder, _, _ in os.walk(directory):
             for entry in os.scandir(folder):
                 if entry.inode() == inode and entry.is_file():
                     synced[inode] = Path(entry).read_bytes()
 
-    with mock.patch("os.fsync", noting_fsync):
+    with around_syncs(noting):
         yield synced
 
 

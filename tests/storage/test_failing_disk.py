@@ -26,6 +26,7 @@ from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of, runner_of
+from tests.support.platforms import needs_linux
 from tests.support.processes import own_addresses
 from tests.support.storage import (
     FRAME,
@@ -44,8 +45,6 @@ from tests.support.storage import (
 
 ORDERS = {f"order/{number}": f"order {number} is paid" for number in range(20)}
 FAILED = OSError(errno.EIO, "Input/output error")
-
-linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs the locks and the cache control of Linux")
 
 
 def run(*arguments):
@@ -229,7 +228,7 @@ def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
     assert check_wal(tmp_path / FILE_NAME) is not None
 
 
-@linux_only
+@pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX locks")
 def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
     """Another process can then neither truncate the log's index, nor delete the log."""
     other = (
@@ -340,7 +339,7 @@ def test_a_zeroed_row_is_damage(row):
 # -- the background check ----------------------------------------------------------------------------------------------
 
 
-@linux_only
+@needs_linux("control over the system's cache")
 def test_each_pass_reads_the_database_from_the_disk(tmp_path, monkeypatch):
     """Damage that the system's cache hides is found."""
     with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:

@@ -18,6 +18,7 @@ from replidict.storage import database, log, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
 from replidict.storage.state import large_values, state_table
+from tests.support.platforms import needs_linux
 from tests.support.storage import (
     Rig,
     Scrubbing,
@@ -119,6 +120,7 @@ def bytes_written() -> int:
     return int(text.split("wchar: ")[1].split()[0])
 
 
+@needs_linux("a count of the bytes that a process has written")
 def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
     """For each byte of large values, a little more than two bytes are written. Writing them to the log and to the state
     table, each through the write-ahead log, would take four."""

@@ -33,6 +33,7 @@ from replidict.storage.state.state_table import (
 from replidict.storage.store import CHECKPOINT_PAGES
 from replidict.storage.write_ahead_log import log_bytes
 from replidict.version import LEVEL
+from tests.support.platforms import needs_linux
 from tests.support.state_machine import reloaded
 from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
 
@@ -514,6 +515,7 @@ print((most() - before) // 1024)
 """
 
 
+@needs_linux("the peak memory in /proc")
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
     """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for
     another."""

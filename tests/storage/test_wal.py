@@ -9,7 +9,8 @@ import os
 import random
 import struct
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -18,12 +19,13 @@ import pytest
 
 from replidict.machine.commands import NO_OP
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import snapshot
+from replidict.storage import snapshot, write_ahead_log
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Vote
 from replidict.storage.write_ahead_log import check_wal
 from tests.support.storage import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
+from tests.support.syncs import around_syncs
 
 FLIPS = 100
 MADE_BYTES = 5 * 1024 * 1024
@@ -156,6 +158,25 @@ def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
     for content in (b"x" + bytes(32), bytes(32) + b"x", bytes(5000) + b"x"):
         (tmp_path / WAL).write_bytes(content)
         assert check_wal(tmp_path / FILE_NAME) is not None
+
+
+def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
+    """SQLite's sync ends in the disk's cache there. A new log's zeros are synced in the same way."""
+    monkeypatch.setattr(write_ahead_log, "FSYNC_STOPS_IN_CACHE", True)
+    synced = []
+
+    @contextmanager
+    def noting(descriptor):
+        yield
+        if (tmp_path / WAL).exists() and os.path.samestat(os.fstat(descriptor), (tmp_path / WAL).stat()):
+            synced.append((tmp_path / WAL).read_bytes())
+
+    with around_syncs(noting), rig(tmp_path) as one:
+        assert bytes(MADE_BYTES) in synced
+        for write in (partial(one.put, "k", 1), partial(one.put, "k", 2), one.store.flush):
+            synced.clear()
+            write()
+            assert synced[-1] == (tmp_path / WAL).read_bytes()
 
 
 def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:

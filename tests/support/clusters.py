@@ -180,7 +180,7 @@ def no_descriptor_left() -> Iterator[None]:
     import resource  # not available on Windows
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = max(map(int, os.listdir("/proc/self/fd")))
+    highest = max(map(int, os.listdir("/dev/fd")))
     taken = []
     resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
     try:

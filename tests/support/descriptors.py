@@ -3,16 +3,31 @@
 from __future__ import annotations
 
 import os
+import stat
 import sys
 
 
+def _name_of(descriptor: int) -> str:
+    """Return the path of an open file, or something else that identifies it. Raises `OSError` if it is not open."""
+    if sys.platform == "linux":
+        return os.readlink(f"/proc/self/fd/{descriptor}")
+    import fcntl  # not available on Windows
+
+    try:
+        return os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
+    except OSError:  # pipes and sockets have no path
+        found = os.fstat(descriptor)
+        return f"{stat.filemode(found.st_mode)[0]}:[{found.st_ino}]"
+
+
 def open_descriptors() -> set[tuple[str, str]]:
+    """Return the number and the name of each open descriptor. Windows can't list them."""
     found = set()
     if sys.platform == "win32":
         return found
-    for descriptor in os.listdir("/proc/self/fd"):
+    for descriptor in os.listdir("/dev/fd"):
         try:
-            found.add((descriptor, os.readlink(f"/proc/self/fd/{descriptor}")))
+            found.add((descriptor, _name_of(int(descriptor))))
         except OSError:
             pass  # the descriptor with which the directory was listed
     return found

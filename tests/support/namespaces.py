@@ -21,6 +21,8 @@ _FOR_NETNS = "mount -t tmpfs none /run && mkdir /run/netns"
 
 def skip_without_namespaces() -> None:
     """Skip the calling test if this system can't make network namespaces and bridges."""
+    if sys.platform != "linux":
+        pytest.skip("needs Linux: network namespaces")
     needed = f"{_FOR_NETNS} && ip netns add a && ip link add lan type bridge"
     tried = subprocess.run(shlex.join([*IN_NAMESPACES, "sh", "-c", needed]), shell=True, capture_output=True, text=True)
     if tried.returncode != 0:

@@ -17,7 +17,9 @@ import sqlite3
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import asdict
 from importlib import import_module
 from typing import Any
@@ -30,6 +32,7 @@ from replidict.security import split_address
 from replidict.server.node_runner import NodeRunner
 from replidict.version import LEVEL
 from tests.support.internals import copy_of, runner_of
+from tests.support.syncs import around_syncs
 
 THREADS = 16  # how many operations a node does at a time
 
@@ -77,7 +80,6 @@ def _watch_files() -> None:
     """Patch the functions with which this process writes files, so that they call `scissors`."""
     connect = sqlite3.connect
     open_file = os.open
-    fsync = os.fsync
     rename = os.rename
     names: dict[int, str] = {}  # of open files, because only Linux has /proc/self/fd
 
@@ -89,10 +91,11 @@ def _watch_files() -> None:
         names[descriptor] = os.fsdecode(path)
         return descriptor
 
-    def cutting_fsync(descriptor: int) -> None:
+    @contextmanager
+    def cutting_sync(descriptor: int) -> Iterator[None]:
         name = f"FSYNC {names.get(descriptor, '')}"
         scissors.at(name)
-        fsync(descriptor)
+        yield
         scissors.at(name, after=True)
 
     def cutting_rename(source: Any, target: Any, **kwargs: Any) -> None:
@@ -102,7 +105,7 @@ def _watch_files() -> None:
 
     sqlite3.connect = cutting_connect
     setattr(os, "open", naming_open)  # noqa: B010
-    setattr(os, "fsync", cutting_fsync)  # noqa: B010 -- not quite the type of the original
+    around_syncs(cutting_sync).start()
     setattr(os, "rename", cutting_rename)  # noqa: B010
 
 

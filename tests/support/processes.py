@@ -20,12 +20,14 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_for
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.support.clusters import wait_until
+import psutil
+
+from tests.support.clusters import free_addresses, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -353,19 +355,43 @@ def stop(pid: int) -> None:
     """Pause a process with SIGSTOP, and wait until all its threads have stopped. Some of them keep running for a moment
     after the signal."""
     os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: set(map(state_of, Path(f"/proc/{pid}/task").iterdir())) <= set("TZ"), "the process has stopped")
+
+    def has_stopped() -> bool:
+        tasks = os.listdir(f"/proc/{pid}/task") if sys.platform == "linux" else [pid]
+        return all(state_of(int(task)) in ("stopped", "zombie") for task in tasks)
+
+    wait_until(has_stopped, "the process has stopped")
 
 
-def state_of(task: Path) -> str:
-    """Return the state of a process or thread in `/proc`: "T" if it is stopped, and "Z" if it has ended."""
+def state_of(pid: int) -> str:
+    """Return the status of a process, such as "sleeping" or "stopped". It is "zombie" if the process has ended. On
+    Linux, this also works for a thread."""
     try:
-        return (task / "stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "Z"
+        status = psutil.Process(pid).status()
+    except psutil.NoSuchProcess:
+        return "zombie"
+    return "zombie" if status == "dead" else status
+
+
+def is_idle(pid: int) -> bool:
+    """Whether a process is waiting for something, or has ended."""
+    return state_of(pid) in ("sleeping", "zombie")
+
+
+def command_lines() -> dict[int, list[str]]:
+    """Return the command lines of all processes that this one may look at, by their ids."""
+    found = {}
+    for pid in psutil.pids():
+        with suppress(psutil.Error):
+            found[pid] = psutil.Process(pid).cmdline()
+    return found
 
 
 def own_addresses(count: int) -> list[str]:
-    """Return addresses on a loopback host that no other test uses, so that a node that was down finds its port free."""
+    """Return addresses on a loopback host that no other test uses, so that a node that was down finds its port free.
+    Other systems than Linux have only one such host."""
+    if sys.platform != "linux":
+        return free_addresses(count)
     host = ".".join(["127", *(str(random.SystemRandom().randrange(1, 255)) for _ in range(3))])
     return [f"{host}:{port}" for port in range(20_000, 20_000 + count)]
 

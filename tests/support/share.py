@@ -17,7 +17,7 @@ from replidict.api.internals import let_attach
 from replidict.storage.directory import Directory, InUseError
 from replidict.transport import unix
 from tests.support.clusters import QUICK, Dict, wait_until
-from tests.support.processes import state_of
+from tests.support.processes import command_lines, state_of
 
 WITHIN = 30.0
 """How long to wait for something that takes a moment on an idle machine, in seconds."""
@@ -119,15 +119,7 @@ def kill_node(path: Path) -> int:
 
 def node_processes(path: Path) -> list[int]:
     """Return all node processes of a directory, including those that don't listen."""
-    found = []
-    for each in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            words = each.read_bytes().split(b"\0")
-        except OSError:
-            continue  # it has ended
-        if os.fsencode(path) in words and b"-PS" in words:
-            found.append(int(each.parent.name))
-    return found
+    return [pid for pid, words in command_lines().items() if str(path) in words and "-PS" in words]
 
 
 def is_free(path: Path) -> bool:
@@ -141,7 +133,7 @@ def is_free(path: Path) -> bool:
 
 def is_alive(pid: int) -> bool:
     """Whether this process exists and has not ended."""
-    return state_of(Path(f"/proc/{pid}")) != "Z"
+    return state_of(pid) != "zombie"
 
 
 @contextmanager

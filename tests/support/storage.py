@@ -269,8 +269,8 @@ def in_memory() -> Iterator[Path]:
 @contextmanager
 def small_disk(path: Path, size: str) -> Iterator[None]:
     """Mount a disk of this size at `path`."""
-    if sys.platform == "win32":
-        pytest.skip("no disk of a given size can be mounted")
+    if sys.platform != "linux":
+        pytest.skip("needs Linux: a tmpfs of a given size")
     path.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(path)], check=True)
     try:

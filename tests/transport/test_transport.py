@@ -27,6 +27,7 @@ from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING
 from replidict.transport.sockets import SEND_QUEUE_BYTES, connected
+from tests.support.platforms import needs_many_loopbacks
 from tests.support.wire import MODES
 from tests.support.wire_nets import (
     MAX_FRAME,
@@ -270,6 +271,7 @@ def test_a_name_that_can_not_be_resolved(net: Net, names: Names, host: str) -> N
         net.host(f"{host}:7000", [])
 
 
+@needs_many_loopbacks
 def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
     """If a node's own host name stands for a loopback address, as Debian sets it up, the node logs a warning."""
     names.known["me.test"] = ["127.0.1.1", "127.0.0.1"]
@@ -280,6 +282,7 @@ def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: p
     assert "me.test stands for 127.0.1.1, 127.0.0.1, which no other machine reaches" in line
 
 
+@needs_many_loopbacks
 def test_names_may_change_their_address(net: Net, names: Names) -> None:
     """A peer's name is looked up for each attempt to connect, so a peer that has moved is found again."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}

@@ -15,6 +15,7 @@ from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated
 from replidict.transport.dialing import LINES_PER_PEER
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import Refused
+from tests.support.platforms import needs_many_loopbacks
 from tests.support.wire import output_of
 from tests.support.wire_nets import (
     Net,
@@ -68,7 +69,7 @@ def test_a_slow_handshake(net: Net) -> None:
 @pytest.mark.parametrize(
     ("mode", "source", "silent", "slowness"),
     [
-        pytest.param("secret", "127.0.0.2", False, 50, id="from another host"),
+        pytest.param("secret", "127.0.0.2", False, 50, id="from another host", marks=needs_many_loopbacks),
         pytest.param("tls", "127.0.0.1", True, 20, id="from its own, silent"),
         pytest.param("secret", "127.0.0.1", False, 4, id="from its own, in its name"),
     ],

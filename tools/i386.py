@@ -1,0 +1,97 @@
+"""Runs Debian's Python for 32-bit x86 on a 64-bit machine: `python -m tools.i386 -m examples.demo`.
+
+The first call unpacks it into `.venv/i386`, and compiles msgspec, which has no wheel for it. That needs `apt-get` and
+`gcc`, but not root, and changes nothing else. Packages that are pure Python come from `.venv`.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+ROOT = Path(__file__).parents[1]
+FOLDER = ROOT / ".venv" / "i386"
+PYTHON = FOLDER / "usr" / "bin" / "python-i386"
+"""A script that runs the interpreter. It exists only if the installation is complete."""
+
+PACKAGES = ["python3", "libpython3-dev", "libc6-dev"]
+LIBRARIES = [FOLDER / "lib" / "i386-linux-gnu", FOLDER / "usr" / "lib" / "i386-linux-gnu"]
+SITE = FOLDER / "site"
+
+
+def install() -> None:
+    """Install Python and msgspec."""
+    for program in ("apt-get", "gcc"):
+        if shutil.which(program) is None:
+            sys.exit(f"{program} is not installed, and Python for i386 needs it")
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    with TemporaryDirectory() as downloads:
+        unpack_packages(Path(downloads))
+        build_msgspec(Path(downloads))
+    (SITE / "sitecustomize.py").write_text(f"import sys\nsys.path += {[str(ROOT), sysconfig.get_path('purelib')]}\n")
+    loader = [library("ld-linux.so.2"), "--library-path", os.pathsep.join(map(str, LIBRARIES)), "--argv0", PYTHON]
+    command = shlex.join(map(str, [*loader, PYTHON.with_name("python3")]))
+    search_path = f"{shlex.quote(str(SITE))}${{PYTHONPATH:+:$PYTHONPATH}}"
+    PYTHON.write_text(f'#!/bin/sh\nPYTHONPATH={search_path} exec {command} "$@"\n')
+    PYTHON.chmod(0o755)
+
+
+def unpack_packages(downloads: Path) -> None:
+    """Unpack Debian's packages into `FOLDER`. APT gets lists of its own, in which nothing is installed yet."""
+    for name in ("lists", "archives"):
+        (downloads / name / "partial").mkdir(parents=True)
+    (downloads / "status").touch()
+    settings = {
+        "Acquire::Languages": "none",
+        "APT::Architecture": "i386",
+        "APT::Architectures": "i386",
+        "APT::Sandbox::User": "root",  # APT's own user can't reach the temporary folder
+        "Dir::State": downloads,
+        "Dir::State::status": downloads / "status",
+        "Dir::Cache": downloads,
+    }
+    apt = ["apt-get", "-qq", *(f"-o{name}={value}" for name, value in settings.items())]
+    run(*apt, "update")
+    run(*apt, "install", "--download-only", "--no-install-recommends", *PACKAGES)
+    for package in downloads.glob("archives/*.deb"):
+        run("dpkg-deb", "--extract", package, FOLDER)
+
+
+def build_msgspec(downloads: Path) -> None:
+    """Put the version of msgspec that `.venv` has into `SITE`."""
+    version = importlib.metadata.version("msgspec")
+    run(sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps",
+        "--no-binary=msgspec", f"--dest={downloads}", f"msgspec=={version}")  # fmt: skip
+    with tarfile.open(downloads / f"msgspec-{version}.tar.gz") as source:
+        source.extractall(downloads)
+    package = SITE / "msgspec"
+    shutil.copytree(downloads / f"msgspec-{version}" / "src" / "msgspec", package)
+    include = FOLDER / "usr" / "include"
+    headers = [*include.glob("python3.*"), include, include / "i386-linux-gnu"]
+    run("gcc", "-m32", "-w", "-DNDEBUG", "-shared", "-fPIC", "-nostdlib", *(f"-I{each}" for each in headers),
+        package / "_core.c", *map(library, ("libc.so.6", "libm.so.6", "libgcc_s.so.1")),
+        "-o", package / "_core.so")  # fmt: skip
+
+
+def library(name: str) -> Path:
+    """Return the path of an unpacked shared library."""
+    return next(folder / name for folder in LIBRARIES if (folder / name).exists())
+
+
+def run(*command: str | Path) -> None:
+    """Run a command. Raises an error if it fails."""
+    subprocess.run(command, check=True)
+
+
+if __name__ == "__main__":
+    if not PYTHON.exists():
+        install()
+    os.execv(PYTHON, [str(PYTHON), *sys.argv[1:]])

@@ -1,0 +1,1 @@
+"""An emulation of macOS, for testing on Linux."""
