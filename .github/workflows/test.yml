@@ -10,13 +10,18 @@ permissions:
 
 jobs:
   test:
-    name: make ${{ matrix.targets }}
-    runs-on: ubuntu-24.04
+    name: make ${{ matrix.targets }} on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
+        system: [ubuntu-24.04]
         targets: [test-quick, foreign-suites test, foreign-suites test-slow, docs release]
+        include:
+          - {system: ubuntu-24.04-arm, targets: test}
+          - {system: macos-15, targets: demo bench test-quick}
+          - {system: macos-15, targets: test}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,5 +32,30 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: sudo apt-get update && sudo apt-get install --yes redis-server
+      - if: runner.os == 'Linux'
+        run: sudo apt-get update && sudo apt-get install --yes redis-server
       - run: make ${{ matrix.targets }}
+
+  windows:
+    name: the demo and a part of the tests on Windows
+    runs-on: windows-2025
+    timeout-minutes: 45
+    defaults:
+      run:
+        shell: bash
+    env:
+      PYTHONUTF8: "1"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: python -m pip install --constraint constraints.txt pip
+      - run: python -m pip install --constraint constraints.txt --group smoke --editable '.[serve,django]' httpx2
+      - run: python -m examples.demo
+      - name: Run the tests that `make windows` runs under Wine
+        run: python -c 'import pytest, tools.windows; raise SystemExit(pytest.main(["-rs", *tools.windows.SUITE]))'
