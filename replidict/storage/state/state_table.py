@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import chain, filterfalse, islice
 from operator import attrgetter
@@ -57,8 +57,13 @@ RANGE_ROWS = 100
 """If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
 
 PIECE_ROWS = 200
+"""How many edits one transaction makes while the disk is nearly full."""
+
 ROW_PAGES = 3
-"""A piece has `PIECE_ROWS` edits, each of which changes up to about `ROW_PAGES` pages."""
+"""One edit changes up to about this many pages."""
+
+UNFINISHED_LEVEL = 3
+"""The feature level from which edits may be recorded and made later (rule 4)."""
 
 DELETE_AT_ONCE = 5_000
 """One transaction deletes at most this many rows. If a step removes more, it leaves them over (rule 3)."""
@@ -74,6 +79,7 @@ class Edits(msgspec.Struct, array_like=True):
     removed: list[int] = []
     """The positions of state rows to delete, in ascending order."""
     rewritten: list[StateRow] = []
+    """The state rows to overwrite."""
     names: list[str] = []
     """The names of the rows to delete from `kept`."""
     values: list[int] = []
@@ -83,7 +89,7 @@ class Edits(msgspec.Struct, array_like=True):
         return len(self.removed) + len(self.rewritten) + len(self.names) + len(self.values)
 
     def __bool__(self) -> bool:
-        return self != _NO_EDITS  # every step of a node asks this
+        return self != _NO_EDITS  # faster than `len`, and every step of a node asks this
 
     def pieces(self, size: int) -> Iterator[Edits]:
         """Split the edits into pieces of at most `size`."""
@@ -108,7 +114,8 @@ class Edits(msgspec.Struct, array_like=True):
         """Make the edits in the caller's transaction."""
         for start in range(0, len(self.removed), RANGE_ROWS):
             part = self.removed[start : start + RANGE_ROWS]
-            if len(part) == RANGE_ROWS == part[-1] - part[0] + 1:
+            is_consecutive = part[-1] - part[0] + 1 == len(part)
+            if is_consecutive and len(part) == RANGE_ROWS:
                 db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
             else:
                 put(db, *schema.DELETE_STATE, [(position,) for position in part])
@@ -123,12 +130,14 @@ _NO_EDITS = Edits()
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
     """Return the edits that are recorded in a file, but may not have been made. Raises `Damage`."""
     found = db.execute(f"SELECT name, data, crc FROM {database}.fact WHERE name = 'unfinished'")
-    for _, data in [*checked(found, named_row_crc, "{!r}")]:
-        return msgspec.msgpack.decode(zlib.decompress(data), type=Edits)
-    return Edits()
+    rows = list(checked(found, named_row_crc, "{!r}"))
+    if not rows:
+        return Edits()
+    _, data = rows[0]
+    return msgspec.msgpack.decode(zlib.decompress(data), type=Edits)
 
 
-# -- dict table -------------------------------------------------------------------------------------------------------
+# -- state table ------------------------------------------------------------------------------------------------------
 #
 # Writes the state to its tables, which lag slightly behind the log.
 #
@@ -147,15 +156,18 @@ def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
 
 
 GATHER_ENTRIES = 256
-GATHER_ROWS = 2_000
-GATHER_ROWS_AGAIN = 16_000
-GATHER_BYTES = 4 * 1024 * 1024
-"""A step is due when the buffer reaches `GATHER_ENTRIES` batches of entries, `GATHER_ROWS` changed rows or
-`GATHER_BYTES` bytes. Large values are counted separately, because a step does not write them again.
+"""A step is due when the buffer has the changes of this many batches of entries."""
 
-In a small table, the same rows change again and again, and a step writes each of them only once. So the row limit rises
-to `GATHER_ROWS_AGAIN` if the table has at most `GATHER_ROWS` rows and the buffered changes have added at most
-`GATHER_ROWS` rows."""
+GATHER_ROWS = 2_000
+"""A step is due when the buffer has this many changed rows."""
+
+GATHER_ROWS_AGAIN = 16_000
+"""The limit that replaces `GATHER_ROWS` for a small table. Its rows change again and again, and a step writes each of
+them only once."""
+
+GATHER_BYTES = 4 * 1024 * 1024
+"""A step is due when the buffer has this many bytes. Large values are counted separately, because a step does not write
+them again."""
 
 LARGE_FACTOR = 4
 """Large values may take this many times as many bytes. Otherwise every few of them would cost a step."""
@@ -179,7 +191,26 @@ WHOLE_BYTES = 4 * 1024 * 1024
 REST_ENTRIES = 16
 """After a mass deletion, the next step is deferred by this many batches of entries (rule 4)."""
 
-_pack = msgspec.msgpack.encode
+SYSTEM_ROWS_LEVEL = 2
+"""The feature level from which a file has the table `kept`."""
+
+
+class _Gathered(msgspec.Struct):
+    """The changes that one batch of entries has made."""
+
+    term: int
+    """The term of the last entry."""
+    changes: Changes
+    rows: int
+    """How many rows were changed or deleted."""
+
+
+class _StepSize(msgspec.Struct):
+    """How much of the buffer a step writes."""
+
+    batches: int = 0
+    rows: int = 0
+    bytes: int = 0
 
 
 class StateTable:
@@ -190,52 +221,69 @@ class StateTable:
         self._file = file
         self._large = large
         self.journal = RowJournal(file)
-        self._gathered: deque[tuple[int, Changes, int]] = deque()  # (term, changes, their number of rows)
-        self._rows = 0  # number of changed rows in `_gathered`
-        self.bytes_behind = 0  # their size in bytes
-        self._enough = GATHER_ROWS
-        self._rest = 0  # how many more batches of entries the next step waits for
-        self._taken = (0, 0, 0)  # how many elements, rows and bytes of `_gathered` the current transaction includes
-        self.due = False
-        """Whether enough changes are buffered for a step (rule 2)."""
+        self._gathered: deque[_Gathered] = deque()
+        """The buffer, with the oldest changes first."""
+        self._rows = 0
+        """How many changed rows the buffer has."""
+        self.bytes_behind = 0
+        """The size of those rows."""
+        self._most_rows = GATHER_ROWS
+        """The row limit of the buffer."""
         self.most_bytes = GATHER_BYTES
         """The size limit of the buffer. A node that is short of memory lowers it."""
+        self._batches_to_wait = 0
+        """How many more batches of entries the next step waits for (rule 4)."""
+        self._uncommitted = _StepSize()
+        """The part of the buffer that the current transaction has written."""
+        self.due = False
+        """Whether enough changes are buffered for a step (rule 2)."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.unfinished = unfinished(file.db)
         """The edits that the last step has only recorded. The owner must make them."""
         self.leftover = Edits()
         """The deletions that the owner has yet to make, whenever it has time."""
-        self._recorded_names: set[str] = set()  # the names in the metadata `unfinished`
+        self._recorded_names: set[str] = set()
+        """The rows of `kept` that the metadata `unfinished` lists for deletion."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
 
     @property
     def gathered(self) -> Iterator[Changes]:
         """The changes that are not in the tables yet."""
-        return (changes for _, changes, _ in self._gathered)
+        return (batch.changes for batch in self._gathered)
+
+    @property
+    def behind(self) -> bool:
+        """Whether there are changes that are not in the tables yet."""
+        return bool(self._gathered)
 
     def gather(self, term: int, changes: Changes) -> None:
         """Add the changes that were made by the most recently applied entries. `term` is the term of the last entry."""
         if self._large.waiting:
             changes.bytes -= self._large.bytes_saved(changes)
         rows = len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
-        self._gathered.append((term, changes, rows))
-        # Whether the buffered changes have added only a few rows.
-        rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
-        self._enough = GATHER_ROWS_AGAIN if rewritten and changes.keys <= GATHER_ROWS else GATHER_ROWS
-        if self._rest:
-            self._rest -= 1
-        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:
-            self._rest = REST_ENTRIES
+        self._gathered.append(_Gathered(term, changes, rows))
         self._rows += rows
         self.bytes_behind += changes.bytes
+
+        added_keys = changes.next_position - self._gathered[0].changes.next_position
+        if changes.keys <= GATHER_ROWS and added_keys <= GATHER_ROWS:  # a small table whose rows are overwritten
+            self._most_rows = GATHER_ROWS_AGAIN
+        else:
+            self._most_rows = GATHER_ROWS
+
+        if self._batches_to_wait:
+            self._batches_to_wait -= 1
+        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:  # a short command has removed many keys (rule 4)
+            self._batches_to_wait = REST_ENTRIES
         self._update_due()
 
     def _update_due(self) -> None:
-        self.due = not self._rest and (
+        """A step is due once the buffer has reached one of its limits, unless the step is deferred."""
+        self.due = not self._batches_to_wait and (
             len(self._gathered) >= GATHER_ENTRIES
-            or self._rows >= self._enough
+            or self._rows >= self._most_rows
             or self.bytes_behind >= self.most_bytes
             or (self._rows > 0 and self._large.waiting_bytes >= LARGE_FACTOR * self.most_bytes)
         )
@@ -245,158 +293,234 @@ class StateTable:
         self._gathered.clear()
         self._rows = 0
         self.bytes_behind = 0
-        self._taken = (0, 0, 0)
+        self._uncommitted = _StepSize()
         self.due = False
         self.leftover = Edits()
         self.record_edits()
         self.journal.clear()
 
-    @property
-    def behind(self) -> bool:
-        """Whether there are changes that are not in the tables yet."""
-        return bool(self._gathered)
-
     def written(self) -> None:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
-        count, rows, size = self._taken
-        self._taken = (0, 0, 0)
-        self._rows -= rows
-        self.bytes_behind -= size
-        for _ in range(count):
-            if deleted := self._gathered.popleft()[1].deleted:
+        step = self._uncommitted
+        self._uncommitted = _StepSize()
+        self._rows -= step.rows
+        self.bytes_behind -= step.bytes
+        for _ in range(step.batches):
+            if deleted := self._gathered.popleft().changes.deleted:
                 free(deleted)
         self._update_due()
+
+    # -- how much a step writes -------------------------------------------------------------------------------------
 
     def write_small_step(self) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
         back within its limits, if `MAX_STEP_BYTES` allows that. Returns the tables' new `Applied`."""
-        return self._move(self._rows - self._enough, self.bytes_behind - self.most_bytes, digested=False)
+        excess_rows = self._rows - self._most_rows
+        excess_bytes = self.bytes_behind - self.most_bytes
+        return self._write_step(excess_rows, excess_bytes, with_digest=False)
 
     def write_large_step(self) -> schema.Applied:
         """As part of the caller's transaction, write many of the oldest changes. Returns the tables' new `Applied`."""
-        return self._move(0, LARGE_STEP_BYTES, digested=True)
+        return self._write_step(least_rows=0, least_bytes=LARGE_STEP_BYTES, with_digest=True)
 
-    def _move(self, least_rows: int, least_bytes: int, *, digested: bool) -> schema.Applied:
+    def _write_step(self, least_rows: int, least_bytes: int, *, with_digest: bool) -> schema.Applied:
         """Write the oldest changes: enough of them to reach both `least_rows` rows and `least_bytes` bytes, or all
         changes if there are fewer, but no more than `MAX_STEP_BYTES`.
 
-        If `digested` is True, this also computes the digest of the state, which takes a moment. The digest is empty if
-        the state machine is already ahead of the entries written here.
+        Computing the digest of the state takes a moment. The digest is empty if the state machine is already ahead of
+        the entries written here.
         """
-        count, pages = (len(self._gathered), 0) if self._is_small() else self._plan_step(least_rows, least_bytes)
-        terms, taken, rows = zip(*islice(self._gathered, count), strict=True)
+        if self._is_small():
+            count = len(self._gathered)
+            pages = 0
+        else:
+            count, pages = self._plan_step(least_rows, least_bytes)
+        batches = list(islice(self._gathered, count))
         changes = Changes()
-        changes.absorb(*taken)
+        changes.absorb(*map(attrgetter("changes"), batches))
         self._write(changes)
         self.pages_changed += pages
         self.on_moved(changes)
-        self._taken = (count, sum(rows), changes.bytes)
+        rows = sum(map(attrgetter("rows"), batches))
+        self._uncommitted = _StepSize(count, rows, changes.bytes)
         return schema.Applied(
-            changes.index, terms[-1], changes.revision, changes.next_position, changes.keys, changes.session_count,
-            changes.digest() if digested else b"", changes.system_row_count,
-        )  # fmt: skip
+            index=changes.index,
+            term=batches[-1].term,
+            revision=changes.revision,
+            next_position=changes.next_position,
+            rows=changes.keys,
+            sessions=changes.session_count,
+            digest=changes.digest() if with_digest else b"",
+            system_rows=changes.system_row_count,
+        )
 
     def _is_small(self) -> bool:
         """Whether the table is so small that one step should write all buffered changes."""
-        keys = self._gathered[-1][1].keys
-        # Estimate the table's size from the average size of the changed rows.
-        if keys > GATHER_ROWS or keys * self.bytes_behind > WHOLE_BYTES * self._rows:
+        keys = self._gathered[-1].changes.keys
+        if keys > GATHER_ROWS:
+            return False
+        # The table has about `keys * bytes_behind / _rows` bytes. Don't divide, because `_rows` may be 0.
+        if keys * self.bytes_behind > WHOLE_BYTES * self._rows:
             return False
         if self.bytes_behind <= MAX_STEP_BYTES:
             return True
         # Many small rewrites can hide larger rows from that estimate, so measure what the step would write.
         rows = list(chain.from_iterable(changes.rows for changes in self.gathered))
-        last = dict(zip(map(attrgetter("position"), rows), rows, strict=True))
-        size = sum(len(row.key) + len(row.value) for row in paced(last.values()) if row.value is not None)
+        positions = map(attrgetter("position"), rows)
+        latest = dict(zip(positions, rows, strict=True))
+        size = sum(len(row.key) + len(row.value) for row in paced(latest.values()) if row.value is not None)
         return size <= MAX_STEP_BYTES
 
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
-        """Return how many elements of `_gathered` a step in a large table takes, and how many pages that changes."""
+        """Return how many of the oldest batches a step in a large table writes, and how many pages that changes."""
         pages: set[int] = set()
         count = 0
         rows = 0
         size = 0
         has_journal = self.journal.takes_rows
-        for _, changes, more_rows in self._gathered:
-            fits = len(pages) < STEP_PAGES and size + changes.bytes <= STEP_BYTES
-            is_enough = not fits and rows >= least_rows and size >= least_bytes
-            if count and (is_enough or size + changes.bytes > MAX_STEP_BYTES):
-                break
+        for batch in self._gathered:
+            next_size = size + batch.changes.bytes
+            if count > 0:  # the first batch is always written
+                if next_size > MAX_STEP_BYTES:
+                    break
+                is_full = len(pages) >= STEP_PAGES or next_size > STEP_BYTES
+                if is_full and rows >= least_rows and size >= least_bytes:
+                    break
             count += 1
-            rows += more_rows
-            size += changes.bytes
-            pages |= _pages(changes, has_journal)
+            rows += batch.rows
+            size = next_size
+            pages |= _pages(batch.changes, has_journal)
         return count, len(pages)
 
+    # -- writing the rows -------------------------------------------------------------------------------------------
+
     def _write(self, changes: Changes) -> None:
+        """Write the changes to the journal and the tables, in the caller's transaction."""
         db = self._file.db
         if changes.cleared:
             keep_alive()
             db.execute("DELETE FROM state")
             keep_alive()
-        last = {row.position: row for row in paced(changes.rows)}
         removed = changes.removed
         removed.sort()
-        for position in last.keys() & paced(removed):
-            del last[position]
+        latest = _latest_by_position(changes.rows, removed)
         system_rows = {name: data for name, data in changes.system_rows.items() if data is not None}
-        self.journal.take(last, system_rows, self._large.referring)
-        puts: list[StateRow] = [
-            # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
-            (at, bytearray(key := row.key), bytearray(value), row.revision, state_crc(at, key, value, row.revision))
-            for at, row in paced(last.items())
-            if (value := row.value) is not None
-        ]
+        removed_names = [name for name, data in changes.system_rows.items() if data is None]
+
+        self.journal.take(latest, system_rows, self._large.referring)  # removes what it takes from the first two
+        puts = _as_state_rows(latest)
         if self._large.waiting or self._large.referring:
-            puts = self._large.follow(changes, chain(last, paced(removed)), puts)
+            puts = self._large.follow(changes, chain(latest, paced(removed)), puts)
         if changes.system_rows:
-            self._file.format.upgrade_to(2)
-        names = [name for name, data in changes.system_rows.items() if data is None]
-        edits = Edits(removed, [], names, self._large.released)
+            self._file.format.upgrade_to(SYSTEM_ROWS_LEVEL)
+        deletions = Edits(removed=removed, names=removed_names, values=self._large.released)
         self._large.released = []
-        leftover = self.leftover
-        at_once = DELETE_AT_ONCE * (1 if len(leftover) < len(edits) else BESIDE_LEFTOVER)
-        rows = min(len(edits), at_once) + len(puts)
-        may_record = rows > PIECE_ROWS and self._file.format.level >= 3
-        too_full = may_record and not self._file.space.fits(rows * ROW_PAGES)
-        if too_full:
-            # New rows are added at the end of the table, so they change few pages.
-            (end,) = db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
-            # A row without a value refers to a large one, and must change in the same transaction as that reference.
-            self.unfinished = Edits(rewritten=sorted(row for row in puts if row[0] <= end and row[2]))
-            puts = [row for row in puts if row[0] > end or not row[2]]
-        if reused := self._recorded_names.intersection(changes.system_rows):
-            leftover.names = [name for name in paced(leftover.names) if name not in reused]
-        if postponed := too_full or (may_record and len(edits) > at_once):
-            self.leftover = Edits(
-                sorted(leftover.removed + removed), [], sorted(leftover.names + names), leftover.values + edits.values
-            )
-        else:
-            edits.write(db)
-        if postponed or reused:
-            self.record_edits(compress=too_full)
-        put(db, *schema.PUT_STATE, puts)
-        sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
-        put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
-        put(db, *schema.PUT_SESSION, [(n, data, schema.numbered_row_crc(n, data)) for n, data in sessions])
+
+        self._edit_or_record(deletions, puts, changes.system_rows)
+        _write_sessions(db, changes.sessions)
         schema.put_system_rows(db, system_rows)
+
+    def _edit_or_record(self, deletions: Edits, puts: list[StateRow], changed_names: Iterable[str]) -> None:
+        """Make the deletions, and write the state rows `puts`. What is too much for one transaction is only recorded
+        (see "edits" above). `changed_names` are the rows of `kept` that this step writes or deletes."""
+        most_deletions = DELETE_AT_ONCE
+        if len(self.leftover) >= len(deletions):
+            most_deletions *= BESIDE_LEFTOVER
+        rows = min(len(deletions), most_deletions) + len(puts)
+        may_record = rows > PIECE_ROWS and self._file.format.level >= UNFINISHED_LEVEL
+        lacks_room = may_record and not self._file.space.fits(rows * ROW_PAGES)
+        deletes_too_many = may_record and len(deletions) > most_deletions
+
+        if lacks_room:
+            puts = self._postpone_overwrites(puts)
+        # An old deletion must not remove a row that is written again.
+        reused_names = self._recorded_names.intersection(changed_names)
+        if reused_names:
+            self.leftover.names = [name for name in paced(self.leftover.names) if name not in reused_names]
+        if lacks_room or deletes_too_many:
+            self._leave_over(deletions)
+        else:
+            deletions.write(self._file.db)
+        if lacks_room or deletes_too_many or reused_names:
+            self.record_edits(compress=lacks_room)
+        put(self._file.db, *schema.PUT_STATE, puts)
+
+    def _postpone_overwrites(self, puts: list[StateRow]) -> list[StateRow]:
+        """Move the rows that overwrite others to `unfinished`, and return the rows that must be written now."""
+        (last_position,) = self._file.db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
+        now = []
+        later = []
+        for row in puts:
+            position, _, value, _, _ = row
+            # New rows are added at the end of the table, so they change few pages. A row without a value refers to a
+            # large one, and must change in the same transaction as that reference.
+            if position > last_position or not value:
+                now.append(row)
+            else:
+                later.append(row)
+        self.unfinished = Edits(rewritten=sorted(later))
+        return now
+
+    def _leave_over(self, deletions: Edits) -> None:
+        """Add these deletions to `leftover`."""
+        self.leftover = Edits(
+            removed=sorted(self.leftover.removed + deletions.removed),
+            names=sorted(self.leftover.names + deletions.names),
+            values=self.leftover.values + deletions.values,
+        )
 
     def record_edits(self, *, compress: bool = True) -> None:
         """Store `unfinished` and `leftover` in the metadata `unfinished`, or delete that row if both are empty."""
         self._recorded_names = set(paced(self.leftover.names))
-        if edits := msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten):
-            keep_alive()
-            data = zlib.compress(encode_large(edits), zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION)
-            keep_alive()
-            self._file.db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
-        else:
+        edits = msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten)
+        if not edits:
             self._file.db.execute("DELETE FROM fact WHERE name = 'unfinished'")
+            return
+        compression = zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION
+        keep_alive()
+        data = zlib.compress(encode_large(edits), compression)
+        keep_alive()
+        self._file.db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
+
+
+def _latest_by_position(rows: list[KeyChange], removed: list[int]) -> dict[int, KeyChange]:
+    """Return the last change to each position, except for the `removed` positions."""
+    latest = {row.position: row for row in paced(rows)}
+    for position in latest.keys() & paced(removed):
+        del latest[position]
+    return latest
+
+
+def _as_state_rows(latest: dict[int, KeyChange]) -> list[StateRow]:
+    """Return a row of the table `state`, with its checksum, for each change that stores a value."""
+    return [
+        # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
+        (at, bytearray(row.key), bytearray(row.value), row.revision, state_crc(at, row.key, row.value, row.revision))
+        for at, row in paced(latest.items())
+        if row.value is not None
+    ]
+
+
+def _write_sessions(db: sqlite3.Connection, sessions: Mapping[int, Session | None]) -> None:
+    """Write the sessions that have changed, and delete those that are None."""
+    deleted = []
+    rows = []
+    for number, session in sessions.items():
+        if session is None:
+            deleted.append((number,))
+        else:
+            data = msgspec.msgpack.encode(session)
+            rows.append((number, data, numbered_row_crc(number, data)))
+    put(db, *schema.DELETE_SESSION, deleted)
+    put(db, *schema.PUT_SESSION, rows)
 
 
 def _pages(changes: Changes, has_journal: bool) -> set[int]:
     """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many."""
-    direct = filterfalse(is_short_overwrite, paced(changes.rows)) if has_journal else changes.rows
-    rows: Iterable[KeyChange | Item] = chain(direct, changes.deleted)
+    written: Iterable[KeyChange] = changes.rows
+    if has_journal:  # it takes the short overwrites, so these change no page of the table
+        written = filterfalse(is_short_overwrite, paced(changes.rows))
+    rows: Iterable[KeyChange | Item] = chain(written, changes.deleted)
     return {row.position // PAGE_ROWS for row in islice(rows, STEP_PAGES * PAGE_ROWS)}
 
 
@@ -437,13 +561,15 @@ def load_state(
 
 def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int, digest: bytes) -> None:
     """Raise `Damage` if the row counts or the digest don't match `applied`."""
-    others = system_rows if applied.system_rows is None else applied.system_rows
-    if (keys, sessions, system_rows) != (applied.rows, applied.sessions, others):
+    expected_system_rows = applied.system_rows
+    if expected_system_rows is None:  # release 0.1.0 didn't record it
+        expected_system_rows = system_rows
+    if (keys, sessions, system_rows) != (applied.rows, applied.sessions, expected_system_rows):
         raise Damage(
             f"it should hold {counted(applied.rows, 'key')}, {counted(applied.sessions, 'session')} and "
-            f"{counted(others, 'row')} of other state, but has {keys}, {sessions} and {system_rows}"
+            f"{counted(expected_system_rows, 'row')} of other state, but has {keys}, {sessions} and {system_rows}"
         )
-    if applied.digest not in (b"", digest):
+    if applied.digest and applied.digest != digest:
         raise Damage(
             f"its rows have diverged from the state that this node had at entry {applied.index} of the log (digest "
             f"{digest.hex()} instead of {applied.digest.hex()}), though their checksums are right"
@@ -455,8 +581,9 @@ def key_rows(db: sqlite3.Connection, journal: Overwrites, after: int = 0) -> Gen
     Like the functions below, this raises `Damage` if a checksum is wrong."""
     select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
     edits = unfinished(db)
-    rows = db.execute(select, (after,))
-    stored = checked(_edited(rows, edits) if edits else rows, state_crc, "state row {}")
+    cursor = db.execute(select, (after,))
+    rows = _edited(cursor, edits) if edits else cursor
+    stored = checked(rows, state_crc, "state row {}")
     return journal.over_keys(stored) if journal else stored
 
 
@@ -465,7 +592,10 @@ def _edited(rows: sqlite3.Cursor, edits: Edits) -> Generator[tuple[Any, ...]]:
     removed = set(edits.removed)
     rewritten = {at: (at, bytes(key), bytes(value), *rest) for at, key, value, *rest in edits.rewritten}
     with closing(rows):
-        yield from (rewritten.get(row[0], row) for row in rows if row[0] not in removed)
+        for row in rows:
+            position = row[0]
+            if position not in removed:
+                yield rewritten.get(position, row)
 
 
 def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, Session]]:
@@ -478,9 +608,13 @@ def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int,
 def read_system_rows(db: sqlite3.Connection, journal: Overwrites, after: str = "") -> Generator[tuple[str, bytes]]:
     """Yield the name and the content of each row of `kept`, in order. Yields nothing if the file has format 1, which
     has no such table."""
-    if schema.has_system_rows(schema.format_of(db)):
-        select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
-        removed = set(unfinished(db).names)
-        with closing(checked(db.execute(select, (after,)), named_row_crc, "the row {!r} of `kept`")) as rows:
-            stored = (row for row in rows if row[0] not in removed) if removed else rows
-            yield from journal.over_system_rows(stored) if journal.deadlines else stored
+    if not schema.has_system_rows(schema.format_of(db)):
+        return
+    removed = set(unfinished(db).names)
+    cursor = db.execute("SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name", (after,))
+    with closing(checked(cursor, named_row_crc, "the row {!r} of `kept`")) as rows:
+        if removed:
+            rows = ((name, data) for name, data in rows if name not in removed)
+        if journal.deadlines:
+            rows = journal.over_system_rows(rows)
+        yield from rows
