@@ -87,6 +87,18 @@ for that long."""
 LARGE_RESULT = 64 * 1024
 """Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
 
+CLOSE_SESSION_BYTES = 16
+"""The approximate size of the operation that closes a session."""
+
+NONCE_BYTES = 16
+"""The size of the random number by which a process recognizes the session that it has requested."""
+
+SESSION_REQUEST = 0
+"""The sequence number under which the request for a session is in flight. Real batches are numbered from 1."""
+
+FIRST_LEVEL = 1
+"""The feature level that every cluster has."""
+
 MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
 """The advice in `DictFull`. It is not part of the operation's result, because every node stores that."""
 
@@ -99,8 +111,11 @@ OVERLOADED = (
 JOB_ENDINGS = (cmd.FinishJob, cmd.GiveBackJob)
 """The operations that only end an attempt at a job (rule 10)."""
 
-_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
+_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == FIRST_LEVEL)}
 """Frequent operations whose callers check all arguments themselves."""
+
+_VALUE_TYPES = {bytes, list}
+"""The types of results that contain values."""
 
 
 class Write:
@@ -139,7 +154,9 @@ class Write:
         self.sent = False
         self.answered = False
         self.since = 0.0
+        """When the write was submitted."""
         self.abandoned = False
+        """Whether its caller has stopped waiting for it."""
         self.before: Write | None = None
         if before is not None:
             self.before = Write(before, 0, lambda: None)
@@ -152,7 +169,9 @@ def result_of(answered: Write) -> cmd.Result:
         raise_copy(answered.error)
     if isinstance(answered.result, str):
         raise refusal_in(answered.result)
-    return answered.result if answered.before is None else answered.before.result
+    if answered.before is not None:
+        return answered.before.result
+    return answered.result
 
 
 def refusal_in(result: str) -> ReplidictError:
@@ -172,8 +191,31 @@ def refusal_in(result: str) -> ReplidictError:
 
 def _ends_job(operation: cmd.Operation) -> bool:
     """Whether an operation ends an attempt at a job, alone or in a transaction."""
-    inner = operation.operation if isinstance(operation, cmd.Fenced) else operation
-    return any(isinstance(each, JOB_ENDINGS) for each in (inner.writes if isinstance(inner, cmd.Transact) else [inner]))
+    if isinstance(operation, cmd.Fenced):
+        operation = operation.operation
+    if isinstance(operation, cmd.Transact):
+        return any(isinstance(each, JOB_ENDINGS) for each in operation.writes)
+    return isinstance(operation, JOB_ENDINGS)
+
+
+def _stores_more(write: Write, largest: int) -> bool:
+    """Whether a write stores a value, and is larger than `largest` bytes."""
+    return write.size > largest and bool(write.operation.stored_values())
+
+
+def _work_in(write: Write) -> int:
+    """Return how much work a write is for the node, including the operation that is applied before it."""
+    work = work_of(write.operation)
+    if write.before is not None:
+        work += work_of(write.before.operation)
+    return work
+
+
+def _size_of(result: bytes | list[bytes]) -> int:
+    """Return the size of a result that consists of one or several values."""
+    if isinstance(result, bytes):
+        return len(result)
+    return sum(map(len, result))
 
 
 def _too_large(size: int) -> str:
@@ -185,6 +227,8 @@ def _too_large(size: int) -> str:
 
 
 class _Batch(msgspec.Struct, eq=False):
+    """Writes that are sent together, as one command."""
+
     sequence: int
     writes: list[Write]
     command: bytes
@@ -195,6 +239,19 @@ class _Batch(msgspec.Struct, eq=False):
     @property
     def size(self) -> int:
         return sum(map(attrgetter("size"), self.writes))
+
+    @property
+    def since(self) -> float:
+        """When its first write was made or, if it has none, when it was sent."""
+        return self.writes[0].since if self.writes else self.sent_at
+
+
+class _Detached(msgspec.Struct, order=True):
+    """A write that the node gives up at a deadline. These are ordered by that deadline."""
+
+    deadline: float
+    number: int  # breaks ties, because writes can't be compared
+    write: Write
 
 
 class InFlight(NamedTuple):
@@ -224,19 +281,19 @@ class Proposals:
         self._statistics = statistics
         self._slow_link = slow_link
         self._queue: deque[Write] = deque()
-        self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
-        self._leaving = count()
-        self._in_flight: dict[int, _Batch] = {}
+        self._detached: list[_Detached] = []  # a heap
+        self._detached_numbers = count()
+        self._in_flight: dict[int, _Batch] = {}  # by sequence number, in ascending order
         self._congestion = Congestion(options.max_command_bytes)
         self._was_full = False  # whether the last batch has left writes behind that didn't fit
-        self._sequence = 0
+        self._sequence = 0  # of the last batch that was made
         self._session: int | None = None
-        self._nonce: bytes | None = None
+        self._nonce: bytes | None = None  # identifies the request for the session
         self._requested_at = -inf  # when the session was requested
         self._session_era: object = None  # the era of that moment
         self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
         self._had_values = False  # whether any result has contained a value
-        self._snapshots = 0
+        self._snapshots = 0  # how many this node has installed
         self._failure: ReplidictError | None = None
         self.era: Callable[[], object] | None = None
         """Returns the present era, if this process may have twins (rule 11)."""
@@ -263,10 +320,13 @@ class Proposals:
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     def submit(self, write: Write, *, first: bool = False, is_call: bool = True, later: bool = False) -> None:
-        """Queue a write. With `first`, it goes to the front of the queue, ahead of the writes that are already waiting.
-        `is_call` is False for writes that are only part of waiting for a lock or keeping a lease. With `later`, the
-        node is not woken, so that the write shares a batch with the next one. If none follows, call `flush`. If the
-        node has stopped, raises the error that stopped it."""
+        """Queue a write. If the node has stopped, raises the error that stopped it.
+
+        - With `first`, the write goes to the front of the queue, ahead of those that are already waiting.
+        - `is_call` is False for writes that are only part of waiting for a lock or keeping a lease.
+        - With `later`, the node is not woken, so that the write shares a batch with the next one. If none follows, call
+          `flush`.
+        """
         write.since = self._consensus.clock()
         if write.before is not None:
             write.before.since = write.since
@@ -304,6 +364,7 @@ class Proposals:
         return write is not None and not write.sent and self._abandon(write)
 
     def _abandon(self, write: Write) -> bool:
+        """Mark a write as abandoned, and remove it from the queue. Returns True if it was never sent."""
         # Set `abandoned` before reading `sent`. `_take_queued` sets `sent` before it reads `abandoned`, so at least one
         # of the two threads sees what the other has set.
         write.abandoned = True
@@ -319,22 +380,23 @@ class Proposals:
 
     def expire(self, write: Write, seconds: float) -> None:
         """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
-        heappush(self._left, (self._consensus.clock() + seconds, next(self._leaving), write))
+        deadline = self._consensus.clock() + seconds
+        heappush(self._detached, _Detached(deadline, next(self._detached_numbers), write))
 
     def close_session(self, seconds: float, *, always: bool) -> None:
-        """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, this is worth a
-        write only if results with values may be left."""
+        """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, do that only if
+        the nodes may still store results with values for this session."""
         if not (always or self._had_values):
             return
         deadline = self._consensus.clock() + seconds
         closed = None
         with suppress(ReplidictError):  # raised if the node has stopped
-            for _ in range(2):  # closing a session may open another (rule 11)
+            for _ in range(2):  # the write that closes the session may open a second one (rule 11)
                 session = self._session
                 if session is None or session == closed:
                     return
                 done = Latch()
-                self.submit(Write(cmd.CloseSession(session), 16, done.set), is_call=False)
+                self.submit(Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done.set), is_call=False)
                 if not done.wait(deadline - self._consensus.clock()):
                     return
                 closed = session
@@ -366,63 +428,77 @@ class Proposals:
     @property
     def keeps_large_result(self) -> bool:
         """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
-        sizes = [
-            len(each) if isinstance(each, bytes) else sum(map(len, each))
-            for each in self._unacknowledged
-            if isinstance(each, bytes | list)
-        ]
-        return sum(sizes) > LARGE_RESULT
+        with_values = [result for result in self._unacknowledged if isinstance(result, bytes | list)]
+        return sum(map(_size_of, with_values)) > LARGE_RESULT
 
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
         """Send new writes, and resend those that may have been lost."""
         self.waiting = False  # reset it first: writes queued from now on set it again
-        if self._left:
+        if self._detached:
             self._expire_detached()
         self.unsent = bool(self._queue or self._in_flight)
         if not self.unsent:
             if not self.keeps_large_result:
                 self._unacknowledged = []
                 return
-            self._begin_batch([])
+            self._begin_batch([])  # it only acknowledges that result (rule 8)
+
         route = self._consensus.forwarding.route()
         if route is None:
             return
         if self._session is None and not self._in_flight:
             self._request_session()
         now = self._consensus.clock()
-        again = now - RETRY_AFTER * self._options.election_timeout
-        for batch in self._in_flight.values():
-            overdue = batch.sent_at + len(batch.command) / SLOWEST_LINE < again
-            if batch.sent_by != route or overdue:
-                if batch.sent_by not in (None, route):
-                    self._congestion.on_new_route()
-                if not self._send(batch, route, now):
-                    return
-        while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
+        if self._in_flight and not self._resend(route, now):
+            return
+        while self._session is not None and self._queue:
             if self._in_flight and not self._may_add_batch():
                 break
-            gathered = self._gather()
-            if gathered is None or not self._send(gathered, route, now):
+            batch = self._next_batch()
+            if batch is None or not self._send(batch, route, now):
                 return
         self.unsent = bool(self._queue)
 
+    def _resend(self, route: object, now: float) -> bool:
+        """Send the batches that have not been sent over this route, or whose answer is overdue (rule 2). Returns False
+        if one of them could not be sent."""
+        overdue_before = now - RETRY_AFTER * self._options.election_timeout
+        for batch in self._in_flight.values():
+            arrived_by = batch.sent_at + len(batch.command) / SLOWEST_LINE
+            if batch.sent_by == route and arrived_by >= overdue_before:
+                continue
+            if batch.sent_by is not None and batch.sent_by != route:
+                self._congestion.on_new_route()
+            if not self._send(batch, route, now):
+                return False
+        return True
+
     def _request_session(self) -> None:
+        """Put the request for a session in flight. `_resend` sends it, like any batch that has not been sent yet."""
         # The nonce comes last, so that a twin that has the same one also has the same era and time.
         self._session_era = None if self.era is None else self.era()
         self._requested_at = self._consensus.clock()
-        self._nonce = self._consensus.rng.randbytes(16)
-        self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
+        self._nonce = self._consensus.rng.randbytes(NONCE_BYTES)
+        command = cmd.encode(cmd.OpenSession(self._nonce))
+        self._in_flight[SESSION_REQUEST] = _Batch(SESSION_REQUEST, [], command)
+
+    def _has_era_ended(self) -> bool:
+        """Whether the session was requested in an earlier era, so that a twin may be using it (rule 11)."""
+        return self.era is not None and self.era() is not self._session_era
 
     def _leave_session(self, writes: list[Write]) -> list[Write]:
-        """Put writes back that were taken for a session of an earlier era, and replace it if it is idle (rule 11).
+        """Put these writes back in the queue, because the session's era has ended. If no batch is in flight, also close
+        the session, so that the next step requests a new one (rule 11).
 
-        Returns those that may use it anyway: the first batch may have the writes that are older than the session,
-        because any twin has them too. Otherwise a process that is paused all the time would never write.
+        There is one exception, or a process that is paused all the time would never write. The session's first batch
+        may have the writes that were made before the session was requested, because any twin has the same ones. These
+        writes are returned instead.
         """
-        is_unused = self._sequence == 0
-        older = list(takewhile(lambda write: write.since <= self._requested_at, writes)) if is_unused else []
+        older: list[Write] = []
+        if self._sequence == 0:  # no batch has used the session
+            older = list(takewhile(lambda write: write.since <= self._requested_at, writes))
         self._put_back(writes[len(older) :])
         if not older and not self._in_flight:
             assert self._session is not None
@@ -434,25 +510,34 @@ class Proposals:
     def _close_later(self, session: int, *, first: bool) -> None:
         """Close a session that this process won't use, without waiting for that."""
         if self._level.current >= cmd.CloseSession.level:  # otherwise the write would hold up those behind it
+            write = Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done=lambda: None)
             with suppress(ReplidictError):  # raised if the node has stopped
-                self.submit(Write(cmd.CloseSession(session), 16, lambda: None), first=first, is_call=False)
+                self.submit(write, first=first, is_call=False)
 
     def in_flight(self) -> InFlight | None:
         """Describe the batches that are not confirmed yet, if there are any."""
         if not self._in_flight:
             return None
         batches = self._in_flight.values()
-        since = min(batch.writes[0].since if batch.writes else batch.sent_at for batch in batches)
-        return InFlight(since, max(len(batch.command) for batch in batches))
+        since = min(batch.since for batch in batches)
+        largest = max(len(batch.command) for batch in batches)
+        return InFlight(since, largest)
 
     def _may_add_batch(self) -> bool:
         """Whether another batch should join those in flight (rules 1, 10 and 11)."""
         batches = self._in_flight.values()
-        if not self._was_full and len(self._queue) < sum([len(batch.writes) for batch in batches]):
+        if len(batches) >= WINDOW:
             return False
-        if self.era is not None and self.era() is not self._session_era:
+        if not self._was_full:
+            writes_in_flight = sum([len(batch.writes) for batch in batches])
+            if len(self._queue) < writes_in_flight:
+                return False
+        if self._has_era_ended():
             return False
-        return sum([batch.size for batch in batches]) < WINDOW * self._congestion.batch_bytes
+        bytes_in_flight = sum([batch.size for batch in batches])
+        return bytes_in_flight < WINDOW * self._congestion.batch_bytes
+
+    # -- writes that are too late -------------------------------------------------------------------------------------
 
     def _note_backlog(self, confirmed: _Batch) -> None:
         """Measure a batch behind which writes are queued, and refuse the oldest ones if they are too late (rule 10)."""
@@ -468,23 +553,30 @@ class Proposals:
                 self._shed_oldest(now)
 
     def _shed_oldest(self, now: float) -> None:
-        kept: list[Write] = []  # writes without a timeout, such as renewals, and the first one that has enough time
+        """Refuse queued writes from the front, up to the first one that has enough time left. Writes without a timeout,
+        such as renewals, are skipped. Raises `IndexError` if this reaches the end of the queue."""
+        kept: list[Write] = []
         try:
-            while len(kept) < LOOK_AHEAD and (not kept or kept[-1].timeout == inf):
-                if not self._shed(write := self._queue.popleft(), now):
-                    kept.append(write)
+            while len(kept) < LOOK_AHEAD:
+                write = self._queue.popleft()
+                if self._shed(write, now):
+                    continue
+                kept.append(write)
+                if write.timeout != inf:
+                    break
         finally:
             self._put_back(kept)
 
     def _shed(self, write: Write, now: float) -> bool:
-        """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it has."""
+        """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it was
+        refused."""
         try:
-            last = self._queue[-1]
+            newest = self._queue[-1]
         except IndexError:
-            last = write
-        if not self._congestion.drops(write.since, write.timeout, last.since + last.timeout, now):
+            newest = write
+        if not self._congestion.drops(write.since, write.timeout, newest.since + newest.timeout, now):
             return False
-        if _ends_job(write.operation):
+        if _ends_job(write.operation):  # it is never refused (rule 10)
             write.timeout = inf
             return False
         why = f"this write was not sent, so it is not applied and never will be, because {self.why_behind()}"
@@ -494,52 +586,65 @@ class Proposals:
     def _expire_detached(self) -> None:
         """Give up on detached writes whose deadline has passed."""
         now = self._consensus.clock()
-        while self._left:
-            first = heappop(self._left)  # pop instead of peeking: another thread may push an earlier deadline
-            deadline, _, write = first
-            if deadline > now and not write.answered:
-                heappush(self._left, first)
+        while self._detached:
+            first = heappop(self._detached)  # pop instead of peeking: another thread may push an earlier deadline
+            if first.write.answered:
+                continue
+            if first.deadline > now:
+                heappush(self._detached, first)
                 return
-            if not write.answered:
-                self._abandon(write)  # no need to update `doubt`: `detach` did, or the write is a no-op
+            self._abandon(first.write)  # no need to update `doubt`: `detach` did, or the write is a no-op
 
-    def _gather(self) -> _Batch | None:
-        writes: list[Write] = []
-        while not writes:
+    # -- making and sending a batch -----------------------------------------------------------------------------------
+
+    def _next_batch(self) -> _Batch | None:
+        """Make a batch of queued writes. Returns None if none of them can be sent now."""
+        while True:
             writes, size = self._take_queued()
             # Check after taking the writes, because the process may be saved and restored at any point.
-            if self.era is not None and self.era() is not self._session_era and writes:
+            if self._has_era_ended() and writes:
                 writes = self._leave_session(writes)
             if not writes:
                 return None
             try:
-                room = self._consensus.forwarding.has_room(size)
-                if not room:  # `size` also counts values that are only returned
-                    stored = sum(len(value) for write in writes for value in write.operation.stored_values())
-                    room = stored < size and self._consensus.forwarding.has_room(stored)
+                has_room = self._consensus.forwarding.has_room(size) or self._has_room_for_values(writes, size)
             except BaseException:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
-            largest = self.largest_write if room else 0
-            if (not room or self.out_of_memory) and any(_stores_more(write, largest) for write in writes):
-                if self._waits_for_room(writes[0]):
-                    ahead = self._before_first_value(writes, largest)
-                    self._put_back(writes[len(ahead) :])
-                    return self._begin_batch(ahead) if ahead else None
-                writes = self._without_values(writes, largest)
-        return self._begin_batch(writes)
+            if has_room and not self.out_of_memory:
+                return self._begin_batch(writes)
+
+            # The disk or the memory is full, so writes that store values must wait, or are refused (rule 6).
+            largest = self.largest_write if has_room else 0
+            if any(_stores_more(write, largest) for write in writes) and self._waits_for_room(writes[0]):
+                ahead = self._before_first_value(writes, largest)
+                self._put_back(writes[len(ahead) :])
+                return self._begin_batch(ahead) if ahead else None
+            if writes := self._without_values(writes, largest):
+                return self._begin_batch(writes)
+
+    def _has_room_for_values(self, writes: list[Write], size: int) -> bool:
+        """Whether the values that these writes store fit on the disk, although their whole `size` doesn't. That size
+        also counts values that are only returned."""
+        stored = sum(len(value) for write in writes for value in write.operation.stored_values())
+        return stored < size and self._consensus.forwarding.has_room(stored)
 
     def _waits_for_room(self, write: Write) -> bool:
         """Whether there may soon be room for this write, because keys were just deleted."""
         forwarding = self._consensus.forwarding
-        seconds = 0.0 if forwarding.alone and not self.out_of_memory else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
-        return forwarding.frees_room or self._consensus.clock() < write.since + seconds
+        if forwarding.frees_room:
+            return True
+        if forwarding.alone and not self.out_of_memory:  # it measures its own disk, and needs nobody's report
+            return False
+        return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
 
     @staticmethod
     def _before_first_value(writes: list[Write], largest: int) -> list[Write]:
         """Return the writes that need not wait for room, such as the renewal of a lease."""
         first = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
-        return writes[: first - (writes[first].before is not None)]
+        if writes[first].before is not None:  # the two must stay in one batch
+            first -= 1
+        return writes[:first]
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
         """Create the next batch. If memory runs out, refuse the writes instead."""
@@ -562,35 +667,39 @@ class Proposals:
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
         size = 0
-        level = 0
         work = 0
         self._was_full = False
-        sheds = self._in_flight and self.is_overloaded
+        may_shed = self._in_flight and self.is_overloaded
         while self._queue:
             try:
                 write = self._queue.popleft()
             except IndexError:
                 break  # another thread has just removed the last write, in `give_up`
-            if sheds and self._shed(write, self._consensus.clock()):
+            if may_shed and self._shed(write, self._consensus.clock()):
                 continue
-            if write.level > 1:
+
+            is_too_new = False
+            if write.level > FIRST_LEVEL:
                 write.taken_at = self._consensus.clock()
-                level = level or self._level.current
-            too_new = write.level > (level or 1)
-            if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
-                self._refuse([write], NotCommitted(why))
-                continue
-            if self.has_token or type(write.operation) is cmd.AsToken:
-                its_work = work_of(write.operation) + (0 if write.before is None else work_of(write.before.operation))
+                is_too_new = write.level > self._level.current
+                if is_too_new and not writes and self._refuse_for_level(write):
+                    continue
+            if self.has_token or type(write.operation) is cmd.AsToken:  # the node limits the work of a token
+                its_work = _work_in(write)
                 if its_work > BATCH_WORK:
                     self._refuse([write], EncodingError(TOO_MUCH_WORK))
                     continue
                 work += its_work
-            if too_new or (writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK)):
+
+            if is_too_new:  # it waits for the level to rise
                 self._queue.appendleft(write)
-                self._was_full = not too_new
                 break
-            write.sent = True
+            if writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK):
+                self._queue.appendleft(write)
+                self._was_full = True
+                break
+
+            write.sent = True  # before reading `abandoned`: see `_abandon`
             if not write.abandoned:
                 if write.before is not None:
                     writes.append(write.before)
@@ -598,7 +707,16 @@ class Proposals:
                 size += write.size
         return writes, size
 
+    def _refuse_for_level(self, write: Write) -> bool:
+        """Refuse a write unless the cluster may soon reach its feature level. Returns whether it was refused."""
+        why = self._level.refusal(write.level)
+        if why is None:
+            return False
+        self._refuse([write], NotCommitted(why))
+        return True
+
     def _put_back(self, writes: list[Write]) -> None:
+        """Return writes to the front of the queue, in order, except for those that nobody waits for."""
         for write in reversed(writes):
             if not write.abandoned:
                 write.sent = False
@@ -608,46 +726,54 @@ class Proposals:
         """Refuse writes that store a value and exceed `largest` bytes, and return the others (rule 6)."""
         others = []
         for write in writes:
-            if _stores_more(write, largest):
-                self._refuse(
-                    [write], DictFull(self.out_of_memory) if self.out_of_memory else DiskFull(self._disk_full())
-                )
-            else:
+            if not _stores_more(write, largest):
                 others.append(write)
+            elif self.out_of_memory:
+                self._refuse([write], DictFull(self.out_of_memory))
+            else:
+                self._refuse([write], DiskFull(self._disk_full()))
         return others
 
     def _disk_full(self) -> str:
-        alone = self._consensus.forwarding.alone
+        """Return the message of `DiskFull`."""
+        if self._consensus.forwarding.alone:
+            problem = "the disk of this node is full"
+        else:
+            problem = "the disks of most members are full"
         return (
-            f"the disk{' of this node is' if alone else 's of most members are'} full: this write was not applied. The "
-            "room that is left is for opening the node, reading and deleting. Delete keys, or make room on the disk, "
-            "then write again. Small keys share a page of the file with those that were added just before and after "
-            "them, so delete many of those together"
+            f"{problem}: this write was not applied. The room that is left is for opening the node, reading and "
+            "deleting. Delete keys, or make room on the disk, then write again. Small keys share a page of the file "
+            "with those that were added just before and after them, so delete many of those together"
         )
 
     def _encode(self, batch: _Batch) -> bytes:
+        """Return the command for a batch. It acknowledges the results of all batches before the oldest in flight."""
         assert self._session is not None
-        acknowledged = next(iter(self._in_flight), batch.sequence) - 1
+        oldest = next(iter(self._in_flight), batch.sequence)
         operations = []
         size = 0
-        timed = False
+        needs_time = False
         for write in batch.writes:
             operations.append(write.operation)
             size += write.size
-            timed = timed or write.operation.needs_time()
-        kind = cmd.TimedBatch if timed else cmd.Batch
+            needs_time = needs_time or write.operation.needs_time()
+        kind = cmd.TimedBatch if needs_time else cmd.Batch
         encode = cmd.encode if size < LARGE else encode_large
-        return encode(kind(self._session, batch.sequence, acknowledged, operations))
+        return encode(kind(self._session, batch.sequence, oldest - 1, operations))
 
     def _send(self, batch: _Batch, route: object, now: float) -> bool:
+        """Send a batch, or an empty one if all its callers have given up (rule 5). Returns whether it was sent."""
+        # Looking at the first write alone is quicker, and usually enough.
         if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
-            batch.writes = []  # rule 5
+            batch.writes = []
             batch.command = self._encode(batch)
         if not self._consensus.forwarding.send(batch.command):
             return False
         batch.sent_by = route
         batch.sent_at = now
         return True
+
+    # -- answers ------------------------------------------------------------------------------------------------------
 
     def on_outcome(self, outcome: Outcome) -> None:
         """Handle the outcome of an entry that was applied on this node."""
@@ -661,10 +787,11 @@ class Proposals:
 
     def _on_session(self, session: int) -> None:
         if self._session is None:
-            self._congestion.round_trip = self._consensus.clock() - self._in_flight.pop(0).sent_at
+            request = self._in_flight.pop(SESSION_REQUEST)
+            self._congestion.round_trip = self._consensus.clock() - request.sent_at
             self._session = session
             self._sequence = 0
-        else:  # rule 9
+        else:  # the request was resent, and has opened a second session (rule 9)
             self._close_later(session, first=True)
 
     def _on_batch(self, outcome: BatchApplied) -> None:
@@ -672,7 +799,7 @@ class Proposals:
         if batch is None:
             return  # the batch was in the log twice, and was answered the first time
         results = outcome.results
-        if results is Refusal.GAP:
+        if results is Refusal.GAP:  # an earlier batch was lost, so send this one again
             batch.sent_by = None
             self.waiting = True
         elif results is Refusal.NO_SESSION:
@@ -682,25 +809,33 @@ class Proposals:
             self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
         else:
             del self._in_flight[outcome.sequence]
-            if len(results) < len(batch.writes):
-                # The node has replaced the batch. Either other processes that share the node have filled the disk, and
-                # the operations that store values are missing (see `AttachedProcesses`), or the batch was too large,
-                # and all of them are missing (see `Forwarding`).
-                if results or not self._consensus.forwarding.has_room(self._options.max_frame_bytes):
-                    batch.writes = self._without_values(batch.writes, largest=0)
-                if len(results) < len(batch.writes):
-                    self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
-                    return
+            if len(results) < len(batch.writes) and not self._refuse_left_out(batch, results):
+                return
             if batch.writes:
                 self._statistics.count(len(batch.writes), batch.writes[0].since)
             self._unacknowledged += results
-            self._had_values = self._had_values or not {bytes, list}.isdisjoint(map(type, results))
-            for write, result in zip(batch.writes, results, strict=False):
+            if not self._had_values:
+                self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))
+            for write, result in zip(batch.writes, results, strict=False):  # rule 5 may leave results without a write
                 write.result = result
                 write.answered = True
                 write.done()
             if self._queue:
                 self._note_backlog(batch)
+
+    def _refuse_left_out(self, batch: _Batch, results: list[cmd.Result]) -> bool:
+        """Refuse the writes that the node has left out of a batch. Returns whether `results` are those of the others.
+
+        If other processes that share the node have filled the disk, it leaves out the operations that store values (see
+        `AttachedProcesses`). If the batch was too large, it leaves out all operations (see `Forwarding`).
+        """
+        was_disk_full = bool(results) or not self._consensus.forwarding.has_room(self._options.max_frame_bytes)
+        if was_disk_full:
+            batch.writes = self._without_values(batch.writes, largest=0)
+        if len(results) < len(batch.writes):
+            self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+            return False
+        return True
 
     def on_session_ended(self) -> None:
         """Start a new session after the current one has been closed, for instance as the least recently used.
@@ -715,10 +850,10 @@ class Proposals:
         self._nonce = None
         self._unacknowledged = []
         for batch in reversed(batches):
-            if batch.snapshots != self._snapshots:
+            if batch.snapshots == self._snapshots:
+                self._put_back(batch.writes)
+            else:
                 self._refuse(batch.writes, OutcomeUnknown("the session of this write ended before its answer came"))
-                continue
-            self._put_back(batch.writes)
 
     def on_snapshot_installed(self) -> None:
         """Mark all in-flight batches for resending. Some may have been applied already, but the snapshot has replaced
@@ -751,8 +886,3 @@ class Proposals:
         for batch in self._in_flight.values():
             self._refuse(batch.writes, unknown)
         self._in_flight.clear()
-
-
-def _stores_more(write: Write, largest: int) -> bool:
-    """Whether a write stores a value, and is larger than `largest` bytes."""
-    return write.size > largest and bool(write.operation.stored_values())

@@ -339,7 +339,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-        await until(lambda: len(copy_of(a.sync).proposals._left) == 1, "one write is given up")
+        await until(lambda: len(copy_of(a.sync).proposals._detached) == 1, "one write is given up")
 
     with open_member(tmp_path, addresses, 0, timeout=0.3) as one:
         asyncio.run(main(one.aio), debug=True)

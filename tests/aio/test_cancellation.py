@@ -319,10 +319,10 @@ async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
         for write in writes:
             write.cancel()
         await asyncio.gather(*writes, return_exceptions=True)
-        assert len(copy_of(d).proposals._left) >= len(writes)
+        assert len(copy_of(d).proposals._detached) >= len(writes)
     await d.aio.set("after", 1)
     copy_of(d).call_and_wait(copy_of(d).proposals.step)
-    assert not copy_of(d).proposals._left
+    assert not copy_of(d).proposals._detached
 
 
 @in_a_loop
