@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
@@ -178,6 +179,20 @@ def wait_for_node(copy: DictCopy, seconds: float | None) -> Steps[bool]:
     return (yield seconds)
 
 
+class _WatchPhase(Enum):
+    """What a `ChangeReader` is waiting for."""
+
+    CHANGES = auto()
+    """The next change. If a snapshot has just been taken, `take` returns that first."""
+    LOADED_COPY = auto()
+    """A partial copy has no revision to begin at until it is loaded, so the cursor is a placeholder. `SNAPSHOT` is
+    next."""
+    CLUSTER_DATA = auto()
+    """A new member doesn't have the cluster's data yet. `SNAPSHOT` is next."""
+    SNAPSHOT = auto()
+    """The node's thread must run `look`, which takes a snapshot, or sends a query for keys that are not copied."""
+
+
 class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     """Reads the changes for one watch."""
 
@@ -204,20 +219,17 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._interest = interest
         self._resync = resync
         self._keyspace = core.keyspace
-        self.wants_state = snapshot
-        """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
-        self._awaits_data = False  # whether the snapshot has to wait until a new member has the cluster's data
-        self._looking: Call[None] | None = None
+        self._phase = _WatchPhase.SNAPSHOT if snapshot else _WatchPhase.CHANGES
+        self._look_call: Call[None] | None = None
         """The pending call of `look`, or None."""
-        self._fetching: QueryRead | None = None
+        self._query: QueryRead | None = None
         """The query for a snapshot of keys that are not copied, while it is unanswered."""
         self._state: tuple[int, _State] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
-        self._is_early = snapshot and self._copy.prefixes is not None and self._copy.is_loading
-        """Whether the cursor is a placeholder. A partial copy has no revision to begin at until it is loaded."""
-        if self._is_early:
+        if snapshot and self._copy.prefixes is not None and self._copy.is_loading:
+            self._phase = _WatchPhase.LOADED_COPY
             self.cursor = Cursor(self._copy.history, interest, wake, self._copy.history.newest)
             return
         if after is not None:
@@ -228,9 +240,14 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             except HistoryLost:
                 if not resync:
                     raise
-                self.wants_state = True
+                self._phase = _WatchPhase.SNAPSHOT
                 self._read_up_to = after
         self.cursor = self._copy.cursor(interest, wake)
+
+    @property
+    def wants_state(self) -> bool:
+        """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
+        return self._phase is not _WatchPhase.CHANGES
 
     @property
     def position(self) -> int:
@@ -246,26 +263,29 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def close(self) -> None:
         """Also withdraw the request for a snapshot."""
         super().close()
-        if (looking := self._looking) is not None:
-            self._copy.forget_call(looking)
-        if (fetching := self._fetching) is not None:
-            fetching.abandoned = True
+        if (call := self._look_call) is not None:
+            self._copy.forget_call(call)
+        if (query := self._query) is not None:
+            query.abandoned = True
 
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None
         changes: Sequence[KeyChange] = ()
-        if self._state is None and not self.wants_state:
+        if self._state is None and self._phase is _WatchPhase.CHANGES:
             try:
                 if self._reached is not None:
                     raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
                 found = self.cursor.read()
-                while found is not None and found.changes and not (changes := self._shown(found.changes)):
-                    self.cursor.passed(found)
+                while found is not None and found.changes:
+                    changes = self._shown(found.changes)
+                    if changes:
+                        break
+                    self.cursor.passed(found)  # all its changes are hidden
                     found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
                     raise
-                self.wants_state = True
+                self._phase = _WatchPhase.SNAPSHOT
                 self._reached = None
         if self._state is not None:
             return self._snapshot(*self._state)
@@ -276,32 +296,41 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         except DecodingError:
             if not self._resync:
                 raise
-            self.wants_state = True  # the value may have been repaired since; if not, the snapshot raises the error
+            # The value may have been repaired since. If not, the snapshot raises the error.
+            self._phase = _WatchPhase.SNAPSHOT
             return None
         self.cursor.passed(found)
         return change
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
-        if not self.wants_state or self._awaits_data:
+        if self._phase in (_WatchPhase.CHANGES, _WatchPhase.CLUSTER_DATA):
             return (yield from super().wait(seconds))
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
-        if (fetching := self._fetching) is not None:
-            is_woken = fetching.answered or (yield from wait_for_node(self._copy, seconds))
-            if fetching.answered:
-                self._fetching = None
-                self._use_fetched(fetching.take())
-            return is_woken
-        looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
-        if not looking.done() and not (yield from self._wait_for_look(seconds)):
-            return False
-        if looking.done():
-            self._looking = None
-            looking.result()
-            if self._is_early:
+        if (query := self._query) is not None:
+            return (yield from self._wait_for_answer(query, seconds))
+        call = self._look_call or self.request_snapshot()  # a cancelled `wait` may have left one pending
+        if not call.done():
+            is_woken = yield from self._wait_for_look(seconds)
+            if not is_woken:
+                return False
+        if call.done():
+            self._look_call = None
+            call.result()
+            if self._phase is _WatchPhase.LOADED_COPY:
                 self._replace_placeholder()
         return True
+
+    def _wait_for_answer(self, query: QueryRead, seconds: float | None) -> Steps[bool]:
+        """Like `wait`, while the query for a snapshot is pending."""
+        is_woken = True
+        if not query.answered:
+            is_woken = yield from wait_for_node(self._copy, seconds)
+        if query.answered:
+            self._query = None
+            self._use_fetched(query.take())
+        return is_woken
 
     def _wait_for_look(self, seconds: float | None) -> Steps[bool]:
         """Like `wait`, while `look` is pending. As for any first read, the copy falls back when the timeout ends."""
@@ -314,33 +343,33 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def _replace_placeholder(self) -> None:
         placeholder = self.cursor
         self.cursor = self._copy.cursor(self._interest, self._wake)
-        self._is_early = False
+        self._phase = _WatchPhase.SNAPSHOT
         placeholder.close()
         if self._is_closed:  # perhaps by another thread, which has found the placeholder
             self.cursor.close()
 
     def request_snapshot(self) -> Call[None]:
         """Have the node's thread call `look` as soon as the copy can be read."""
-        self._looking = self._copy.call(self.look, self._wake, reads=True)
-        return self._looking
+        self._look_call = self._copy.call(self.look, self._wake, reads=True)
+        return self._look_call
 
     def look(self) -> None:
         """Copy the current state for a snapshot, and continue with the changes after it. Runs in the node's thread,
         between two steps (rule 2)."""
-        if not self.wants_state or self._is_early:
+        if self._phase in (_WatchPhase.CHANGES, _WatchPhase.LOADED_COPY):
             return
         if self._copy.lacks_data:
-            self._awaits_data = True
+            self._phase = _WatchPhase.CLUSTER_DATA
             confirm(self._copy.reads, lambda: True, self._on_data)
             return
         interest = self._interest
         if self._is_copied:
             self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key))
-        elif self._fetching is None:
+        elif self._query is None:
             prefix = None if interest.prefix is None else pack_text(interest.prefix)
-            query = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
-            self._fetching = QueryRead(self._wake, query)
-            self._copy.reads.submit(self._fetching)
+            wanted = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
+            self._query = QueryRead(self._wake, wanted)
+            self._copy.reads.submit(self._query)
 
     def _use_fetched(self, answer: Answer) -> None:
         rows = sorted(answer.rows, key=attrgetter("position"))
@@ -352,7 +381,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             self._read_up_to = self.cursor.revision
         self.cursor.restart(revision)
         self._state = revision, found
-        self.wants_state = False
+        self._phase = _WatchPhase.CHANGES
 
     def check_start(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Raise `HistoryLost`, or with `resync` ask for a snapshot, if the node of a partial copy no longer has the
@@ -364,7 +393,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             except HistoryLost:
                 if not self._resync:
                     raise
-                self.wants_state = True
+                self._phase = _WatchPhase.SNAPSHOT
 
     @property
     def _is_copied(self) -> bool:
@@ -374,7 +403,9 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     @property
     def needs_start(self) -> bool:
         """Whether the watch would begin at the revision of a partial copy: see `start_now`."""
-        return self._copy.prefixes is not None and not self._is_early and (self._is_copied or not self.wants_state)
+        if self._copy.prefixes is None or self._phase is _WatchPhase.LOADED_COPY:
+            return False
+        return self._is_copied or not self.wants_state
 
     def start_now(self, waiter: Waiter) -> Steps[None]:
         """Wait until the node of a partial copy knows this watch, which the caller has not got yet. The copy's revision
@@ -388,7 +419,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             self.cursor.restart(max(self.cursor.revision, self.cursor.history.oldest))
 
     def _on_data(self) -> None:
-        self._awaits_data = False
+        if self._phase is _WatchPhase.CLUSTER_DATA:  # `look` may have taken the snapshot meanwhile
+            self._phase = _WatchPhase.SNAPSHOT
         self._wake()
 
     def _shown(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
@@ -429,7 +461,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 except DecodingError:
                     if self._resync:
                         self._state = None
-                        self.wants_state = True
+                        self._phase = _WatchPhase.SNAPSHOT
                         if self._is_outdated(key, item, revision):
                             return None
                     raise
