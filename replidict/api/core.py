@@ -209,7 +209,8 @@ class DictCore(Generic[K, V]):
         """Read a key that is not copied, with the arguments of `get`."""
         seconds = self.seconds(timeout)
         is_fresh = self._is_fresh(linearizable, max_staleness)
-        return next(iter((yield from asking(waiter, query, seconds, linearizable=not is_fresh)).rows), None)
+        answer = yield from asking(waiter, query, seconds, linearizable=not is_fresh)
+        return answer.rows[0] if answer.rows else None
 
     def getting_many(
         self, waiter: Waiter, keys: Iterable[K], linearizable: bool, timeout: Seconds | None

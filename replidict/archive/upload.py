@@ -113,6 +113,13 @@ class UploadOrigin(Protocol):
         """Return a context manager that provides a backup of the present state."""
 
 
+class _RequestTime(NamedTuple):
+    """When a request to the archive began, and how long it may take."""
+
+    began: float
+    allowed_seconds: float
+
+
 class Uploader:
     """One member's uploads. Only one thread at a time may call the methods that access the archive. They raise
     `OSError` or `ReplidictError`, and can be repeated."""
@@ -134,7 +141,7 @@ class Uploader:
         self._snapshot_not_before = -inf  # for one that is merely due
         self._rests_until = -inf  # for any, after one was made in vain
         self._later: list[Part] = []  # other clusters' parts that are not older than this one's
-        self._request_times = (inf, 0.0)  # when the present request began, and how long it may take
+        self._present_request: _RequestTime | None = None
         self._is_stopped = False
         self._sizes: dict[str, int] = {}  # of the part's files, at the last listing
         self._intact_sizes: dict[str, int] = {}  # of the files that this uploader has written or read
@@ -169,21 +176,21 @@ class Uploader:
 
     def is_overdue(self, times: int = 1) -> bool:
         """Whether the present request has taken this many times as long as it may. Any thread may call this."""
-        began, seconds = self._request_times
-        return clock() >= began + times * seconds
+        request = self._present_request
+        return request is not None and clock() >= request.began + times * request.allowed_seconds
 
     @contextmanager
     def _request(self, size: int = 0) -> Iterator[None]:
         if self._is_stopped:
             raise ClosedError("this node has stopped")
-        self._request_times = clock(), PATIENCE + size / SLOWEST
+        self._present_request = _RequestTime(began=clock(), allowed_seconds=PATIENCE + size / SLOWEST)
         try:
             yield
         except BaseException:
             self.forget()
             raise
         finally:
-            self._request_times = inf, 0.0
+            self._present_request = None
 
     def _every(self, seconds: float) -> float:
         return min(seconds, self._options.archive_retain / 4)

@@ -210,6 +210,9 @@ EXPIRING_BYTES = 32
 CHECKED_BYTES = 32
 """What the check of a key adds to a transaction, in bytes, on top of the key."""
 
+CHECKED_OPERATIONS = 3
+"""An entry of a transaction counts as up to this many operations: a check, a write and its ttl."""
+
 
 class Modifiers(NamedTuple):
     """The options of a write: when its key expires, and which lock must be held."""
@@ -621,8 +624,10 @@ class Operations(Generic[K, V]):
         deadline = clock() + seconds
         written = 0
         results = list[cmd.Result]()
-        # An entry with overhead may be a check and a write with a ttl.
-        most_keys = BATCH_WORK // (3 if more else 1) if self._copy.proposals.has_token else math.inf
+        most_keys: float = math.inf
+        if self._copy.proposals.has_token:  # the node limits the work in a token's command
+            operations_per_entry = CHECKED_OPERATIONS if more else 1
+            most_keys = BATCH_WORK // operations_per_entry
         for part, size in in_commands(entries, self._options.max_command_bytes, more, most_keys):
             try:
                 left = max(deadline - clock(), 0.0) if written else seconds
