@@ -140,7 +140,7 @@ class Engine:
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
             state, outbox, log, self.replication, self.transfer, self.digest_comparison, self.links,
-            lambda address, node_id: self.autopilot.on_newcomer(address, node_id),
+            lambda name, node_id: self.autopilot.on_newcomer(name, node_id),
         )  # fmt: skip
         self.autopilot: Autopilot = Autopilot(
             state, self.reconfiguration, self.transfer, lambda: machine.level, self._announce_members,
