@@ -363,12 +363,12 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     """
     host, colon, digits = address.rpartition(":")
     problem = ""
-    if not colon or not (digits.isascii() and digits.isdigit() and len(digits) < 6 and 0 < int(digits) < 65536):
+    if "://" in address:
+        problem = "it is a URL: give the host and port of the node itself, not those of HTTP"
+    elif not colon or not (digits.isascii() and digits.isdigit() and len(digits) < 6 and 0 < int(digits) < 65536):
         problem = "it must end in a port from 1 to 65535"
     elif host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
-    elif "://" in host:
-        problem = "it is a URL: give the host and port of the node itself, not those of HTTP"
     elif "," in host:
         problem = "these are several, and one is wanted here"
     elif ":" in host:
@@ -379,7 +379,8 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     elif not to_listen and _is_unspecified(host):
         problem = "it must be one that the peers can call; all addresses at once are for listen="
     if problem:
-        raise ReplidictError(f"bad address {address!r}: {problem}, as in '10.0.0.1:7000' or '[::1]:7000'")
+        shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
+        raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7000' or '[::1]:7000'")
     return host, int(digits)
 
 

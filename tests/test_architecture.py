@@ -57,8 +57,8 @@ BASE = {name for layer in LAYERS[-4:] for name in layer}
 
 MAY_IMPORT = {
     "command": {
-        "contrib.settings", "api", "schedules.records", "operations.quotas", "operations.revert", "archive", "client",
-        "protocol", "storage", "machine",
+        "contrib.settings", "contrib.url_slips", "api", "schedules.records", "operations.quotas", "operations.revert",
+        "archive", "client", "protocol", "storage", "machine",
     },
     "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
     "aio": {"api", "schedules", "operations", "copy", "storage.backup", "machine"},
@@ -257,7 +257,8 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
-    helpers = {f"contrib.{name}" for name in ("caching", "calls", "entries", "keys", "opened", "quota", "settings")}
+    shared = "caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_slips"
+    helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1

@@ -20,8 +20,12 @@ import secrets
 import shlex
 import tempfile
 import threading
+import warnings
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from difflib import get_close_matches
+from inspect import signature
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -156,9 +160,30 @@ class _FileSystem:
         elif user and self.protocol in SFTP:  # fsspec would not decode them
             self._url = self.shown
             self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
+        for text in self._slips(match):
+            # Python prints the line that a warning points at, and the caller's line may have the credentials.
+            warnings.warn(f"{self.shown}: {text}", UserWarning, stacklevel=1)
         self._opened: tuple[Any, str] | None = None
         self._opened_at: float | None = None
         self._credentials: object = None  # `_aws_settings` at that time
+
+    def _slips(self, match: re.Match[str]) -> Iterator[str]:
+        """Describe what the URL doesn't say as it seems to be meant. Its reading must stay, or a released program would
+        lose its archive."""
+        if re.search("[&#]", match[3]):
+            if self._url == self.shown or (self.protocol in SFTP and "#" in match[3]):
+                yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
+            elif re.search(r"&\w+=", match[3]):
+                yield "what follows & is read as a part of the path: put ? before the first option"
+        names = [pair.partition("=")[0] for pair in (match[4] or "").split("&") if pair]
+        known = _options_of(self.protocol)
+        for name, count in Counter(names).items():
+            if count > 1:
+                yield f"{name}= is repeated, and only the last one counts: remove the others"
+            elif self._options[name] != _parse_option(name, _query(match[4])[name]):
+                yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
+            elif name not in known and (similar := get_close_matches(name.lower(), known, 1, cutoff=0.8)):
+                yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:
         import fsspec
@@ -229,6 +254,14 @@ def _aws_settings() -> object:
             status = os.stat(os.path.expanduser(os.environ.get(variable, f"~/.aws/{default}")))
             found.append((status.st_ino, status.st_size, status.st_ctime_ns))
     return found
+
+
+def _options_of(protocol: str) -> set[str]:
+    """Return the options that a driver is known to take. It may pass others on to the library that it uses."""
+    import fsspec
+
+    drivers = fsspec.get_filesystem_class(protocol).__mro__
+    return {name for driver in drivers for name in signature(driver.__init__).parameters} | {*_PUBLIC_OPTIONS}
 
 
 def _import_driver(protocol: str, name: str) -> None:

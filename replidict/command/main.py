@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import socket
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
@@ -237,7 +238,22 @@ def _load_command(name: str) -> click.Command:
     for each in (command, *(command.commands.values() if isinstance(command, click.Group) else ())):
         assert each.callback is not None
         each.callback = errors_as_messages()(each.callback)
+        _warn_of_repeats(each)
     return command
+
+
+def _warn_of_repeats(command: click.Command) -> None:
+    """Make a command warn of an option that takes one value, but was given several. click uses the last one."""
+    parse = command.parse_args
+
+    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+        _, _, given = command.make_parser(ctx).parse_args(args.copy())
+        for option, count in Counter(given).items():
+            if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+                click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
+        return parse(ctx, args)
+
+    command.parse_args = parse_args  # type: ignore[method-assign]
 
 
 class _LazyCommands(Mapping[str, click.Command]):

@@ -6,6 +6,7 @@ import functools
 import math
 import os
 import re
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -264,7 +265,21 @@ def _url_settings(text: str) -> dict[str, Any]:
     from replidict.contrib.settings import settings_of, with_files
 
     settings = settings_of(text, {})
+    _check_names(text, settings)
     return settings | with_files(settings)
+
+
+def _check_names(url: str, settings: dict[str, Any]) -> None:
+    """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
+    run with all rights."""
+    from replidict.contrib.url_slips import CREDENTIALS, NAMES, meant_by, unknown_setting
+
+    for name in sorted(settings.keys() - NAMES):
+        if "token" in name.lower() or meant_by(name) in CREDENTIALS:
+            raise click.UsageError(unknown_setting(name, url))
+        warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
+    if re.search(r"\Wtoken(_file)?=[^&]", url) and not settings.keys() & {"token", "token_file"}:
+        raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
 
 
 def directory_in(text: str) -> str:

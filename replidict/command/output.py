@@ -7,6 +7,7 @@ import io
 import os
 import re
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, TextIO
@@ -204,8 +205,14 @@ class _StandardError(io.FileIO):
         return memoryview(data).nbytes
 
 
+def _show_warning(message: Warning | str, *_: object, **__: object) -> None:
+    click.echo(f"Warning: {message}", err=True)
+
+
 def prepare_streams() -> None:
-    """Make standard output UTF-8 in any locale, and replace standard error with a stream that never fails."""
+    """Make standard output UTF-8 in any locale, and replace standard error with a stream that never fails. Python's
+    warnings are printed without their source code."""
+    warnings.showwarning = _show_warning
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # file names might not be UTF-8
     if sys.stderr is None:  # closed before Python started; click would then print errors on standard output

@@ -27,6 +27,7 @@ from replidict.api.for_adapters import (
     token_text,
     warn_caller,
 )
+from replidict.contrib.url_slips import adds_up, warn_of_slips
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -53,16 +54,19 @@ def is_url(location: object) -> bool:
 
 
 def parse_url(url: str) -> dict[str, Any]:
-    """Return the settings in a URL. `path` is its directory, or None. Raises `ValueError` if the URL is invalid."""
+    """Return the settings in a URL. `path` is its directory, or None. Raises `ValueError` if the URL is invalid, and
+    warns of anything in it that is not read as it seems to be meant."""
     parts = urlsplit(url.strip())
     if parts.netloc:
         host = re.split("[&=]", parts.netloc.rpartition("@")[2])[0]  # without any credentials
         raise ValueError(f"replidict://{host}: {CHOICES}")
-    settings = {
-        name: texts if name == "secret_file" else argument_of(name, texts[-1])
-        for name, texts in parse_qs(parts.query, keep_blank_values=True).items()
-        if texts[-1] or name == "peers"
-    }
+    settings: dict[str, Any] = {}
+    for name, texts in parse_qs(parts.query, keep_blank_values=True).items():
+        if adds_up(name, texts):
+            settings[name] = listed(",".join(texts)) if name == "copy" else texts
+        elif texts[-1] or name == "peers":
+            settings[name] = argument_of(name, texts[-1])
+    warn_of_slips(url)
     return settings | {"path": path_in_url(parts.path) or None}
 
 

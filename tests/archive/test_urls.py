@@ -147,6 +147,23 @@ def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("sftp://me@127.0.0.1/dict#2", "cut off at # or &"),
+        ("memory://dict&anon=true", "put . before the first option"),
+        ("memory://dict?token=sesame&token=b", "token= is repeated"),
+        ("sftp://me:a@127.0.0.1/dict?password=sesame", "password= is ignored"),
+        ("memory://dict?endpointurl=sesame", "Did you mean endpoint_url="),
+    ],
+)
+def test_a_slip_in_a_url_is_warned_of(url, why):
+    """The warning shows no credentials."""
+    with pytest.warns(UserWarning, match=why) as caught:
+        place_at(url)
+    assert "sesame" not in str(caught[0].message)
+
+
 def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
     """What is not secret stays in the URL that a node notes in its directory."""
     url = "broken://host/dict?timeout=2.5&block_size=4096&anon=False&password=123456"

@@ -182,6 +182,23 @@ def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
     assert out(url, "get", "k").strip() == "v"
 
 
+@pytest.mark.filterwarnings("default:.*replidict's URL")
+@pytest.mark.parametrize("rest", ["?tokenfile=t", "?TOKEN=t", "?secretfile=s", "?prefix=#&token_file=t", "&token=t"])
+def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
+    """It would have all rights."""
+    done = run(f"replidict://{tmp_path}{rest}", "keys")
+    assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.filterwarnings("default:.*replidict's URL")
+def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
+    """That includes an option that is repeated."""
+    done = run(f"replidict://{tmp_path}?max_dict_byte=1MB#", "keys", "--limit", "1", "--limit", "2")
+    warned = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
+    for line, why in zip(warned, ["--limit is given 2 times", "from # on", "perhaps for max_dict_bytes="], strict=True):
+        assert why in line
+
+
 @pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])
 def test_an_error_does_not_repeat_the_credentials_in_a_url(form):
     """It may end up in a log."""

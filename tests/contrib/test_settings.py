@@ -2,6 +2,7 @@
 
 import traceback
 from dataclasses import asdict
+from inspect import signature
 from urllib.parse import urlencode
 
 import pytest
@@ -20,6 +21,7 @@ from replidict.contrib.limits import ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import parse_url, with_files
+from replidict.contrib.url_slips import NAMES
 from replidict.token_keys import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
@@ -115,6 +117,51 @@ def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
     """Released programs may rely on how these settings are read, so they only get a warning."""
     with pytest.warns(UserWarning, match=warning):
         make(f"replidict://{tmp_path}?share=false")
+
+
+@pytest.mark.parametrize(
+    ("rest", "read_as", "why"),
+    [
+        ("#HIDDEN?timeout=1", {}, "everything from # on is ignored"),
+        ("?secret=a#HIDDEN", {"secret": "a"}, "write %23"),
+        ("?secret=a+HIDDEN", {"secret": f"a {HIDDEN}"}, "read as a space"),
+        ("?secret=%ffHIDDEN", {"secret": f"\ufffd{HIDDEN}"}, "write %25"),
+        ("?secret=a&HIDDEN", {"secret": "a"}, "an & in its secret"),
+        ("?secret=HIDDEN&secret=b", {"secret": "b"}, "secret= is repeated"),
+        ("?peers=a:1&peers=b:1", {"peers": ["b:1"]}, "separate the addresses with commas"),
+        ("?timeout=1&timeout=", {}, "timeout= is repeated"),
+        ("?token_file=", {}, "token_file has no value"),
+        ("?insecure", {}, "insecure has no value"),
+        ("?tokenfile=", {}, "perhaps for token_file="),
+        ("?path=/e", {}, "path= is ignored"),
+        ("?prefix=a/?ttl=5", {"prefix": "a/?ttl=5"}, "ttl= is read as a part of what precedes it"),
+        ("&ttl=5", {"path": "/d&ttl=5"}, "ttl= is read as a part of what precedes it"),
+    ],
+)
+def test_a_slip_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
+    """Released programs may rely on that reading. The warning shows no secret."""
+    with pytest.warns(UserWarning, match=why) as caught:
+        assert parse_url("replidict:///d" + rest.replace("HIDDEN", HIDDEN)) == {"path": "/d"} | read_as
+    assert len(caught) == 1 and HIDDEN not in str(caught[0].message)
+
+
+def test_a_correct_url_is_read_in_full_without_a_warning():
+    """Some settings may be repeated, and an archive has a URL of its own."""
+    found = parse_url("replidict:///c%23+?secret=a%2Bb%23&copy=a/&copy=b/&ttl=1&ttl=1&archive=s3://b/d?timeout=5")
+    assert found == {"path": "/c#+", "secret": "a+b#", "copy": ["a/", "b/"], "ttl": 1, "archive": "s3://b/d?timeout=5"}
+
+
+@pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictStore, ReplidictJobStore, ReplidictStorage])
+def test_the_settings_of_each_adapter_are_known(adapter):
+    """Otherwise, a command would warn of that adapter's URL."""
+    assert signature(adapter).parameters.keys() - NAMES <= {"d", "uri", "wrap_exceptions", "arguments"}
+
+
+def test_connect_refuses_a_url_without_repeating_it():
+    """Only adapters and commands take one."""
+    with pytest.raises(ValueError, match="it is a URL") as caught:
+        ReplicatedDict.connect(f"replidict://?connect=127.0.0.1:1&token={HIDDEN}")
+    assert HIDDEN not in str(caught.value)
 
 
 def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):

@@ -1,0 +1,88 @@
+"""Finds what an adapter's URL doesn't say as it seems to be meant.
+
+Released programs may rely on how such a URL is read: if a `+` in a secret were no longer a space, an upgraded member
+would be locked out. So the reading stays, and gets a warning. No warning repeats a value, which may be a secret.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator
+from difflib import get_close_matches
+from inspect import signature
+from urllib.parse import parse_qs, urlsplit
+
+from replidict import ReplicatedDict
+from replidict.api.for_adapters import OPTION_TYPES
+
+CREDENTIALS = ("token", "token_file", "secret", "secret_file")
+
+_OF_ADAPTERS = (
+    "connect", "prefix", "max_bytes", "linearizable", "pickle", "ttl", "leader", "default_timeout",
+    "default_collection", "ignore_delete_many_errors", "MAX_ENTRIES", "CULL_FREQUENCY",
+)  # fmt: skip
+
+NAMES = {*signature(ReplicatedDict).parameters, *OPTION_TYPES, *CREDENTIALS, *_OF_ADAPTERS}
+"""The settings that at least one adapter takes."""
+
+_EXACT = ("secret", "prefix", "copy", "leader", "archive")
+"""The settings in which a wrong character causes no error that would show it."""
+
+_BURIED = re.compile(r"[?;&,\s](\w+)=")
+
+
+def warn_of_slips(url: str) -> None:
+    """Issue a `UserWarning` for each slip in a URL."""
+    for text in _slips(url.strip()):
+        # Python prints the line that a warning points at, and the caller's line may have the URL with its secret.
+        warnings.warn(text, UserWarning, stacklevel=1)
+
+
+def _slips(url: str) -> Iterator[str]:
+    parts = urlsplit(url)
+    if "#" in url:
+        yield "everything from # on is ignored in replidict's URL: if the # belongs to a path or a secret, write %23"
+    given = parse_qs(parts.query, keep_blank_values=True)
+    for name, texts in given.items():
+        if name not in NAMES:
+            if not texts[-1]:  # otherwise, the adapter refuses it
+                yield f"{unknown_setting(name, url)}. It is ignored"
+        elif name == "path":
+            yield "path= is ignored in replidict's URL: write replidict:///DIRECTORY"
+        elif not texts[-1] and (name in CREDENTIALS or name not in re.findall(r"(\w+)=", parts.query)):
+            yield f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
+        elif len(set(texts)) > 1 and not adds_up(name, texts):
+            advice = "separate the addresses with commas" if name in ("connect", "peers") else "remove the others"
+            yield f"{name}= is repeated in replidict's URL, and only the last one counts: {advice}"
+        elif name in _EXACT and "\ufffd" in texts[-1]:
+            yield f"a % in {name}= is read as an escape in replidict's URL: for a % itself, write %25"
+    for name in _EXACT:
+        if re.search(rf"(^|&){name}=[^&]*\+", parts.query):
+            yield f"a + in {name}= is read as a space in replidict's URL: write %2B for a plus sign, or %20 for a space"
+    for piece in (parts.path, *parts.query.split("&")):
+        if not piece.startswith("archive="):  # that has a URL of its own
+            for name in NAMES.intersection(_BURIED.findall(piece)):
+                yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
+
+
+def adds_up(name: str, texts: list[str]) -> bool:
+    """Whether this setting is a list, of which each occurrence in a URL gives a part."""
+    if name == "copy":
+        return len(texts) > 1 and {"true", "false"}.isdisjoint(map(str.lower, texts))
+    return name == "secret_file" and bool(texts[-1])
+
+
+def meant_by(name: str) -> str | None:
+    """Return the setting of which this name is probably a misspelling."""
+    similar = get_close_matches(name.lower(), NAMES, 1, cutoff=0.7)
+    return similar[0] if similar else None
+
+
+def unknown_setting(name: str, url: str) -> str:
+    """Return the message for a name that no adapter takes."""
+    if meant := meant_by(name):
+        return f"replidict's URL has the unknown setting {name!r}, perhaps for {meant}="
+    if "secret=" in url:  # the name may be the end of that secret
+        return "replidict's URL has an unknown setting, or an & in its secret, which must be written as %26"
+    return f"replidict's URL has the unknown setting {name!r}"
