@@ -259,7 +259,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         The node must be started by `replidict serve`, or by a program that opens the directory with `share=True`.
         Unlike the constructor, this method never creates a directory or starts a node. If the node is not running yet,
-        the method waits until another process starts it.
+        the method waits until another process starts it. On Windows, the node stops with the last of those programs.
 
         Args:
             path: The node's directory.

@@ -13,7 +13,7 @@ from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.formats.tables import load_sqlite_utils, name_among, no_such
 from replidict.errors import brief
 from replidict.protocol import client_messages as msg
-from replidict.runtime.operating_system import sync
+from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.storage.atomic_files import new_database, new_file
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class SourceTable:
 def open_table(path: str, name: str, key: str) -> Iterator[SourceTable]:
     """Open a table without changing its database. Raises `InvalidFile`."""
     with _as_invalid():
-        connection = sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=ro", uri=True)
+        connection = sqlite3.connect(f"{sqlite_uri(Path(path))}?mode=ro", uri=True)
     with closing(connection):
         with _as_invalid():
             table = SourceTable(_database(connection), name, key)
