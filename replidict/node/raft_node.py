@@ -55,6 +55,9 @@ logger = Logger(__name__)
 REFUSAL_LINES = 10
 """How many refusals are logged per minute for each token."""
 
+ANY_SIZE = 1 << 62
+"""A number of bytes that no log reaches."""
+
 
 class NodeListener(Protocol):
     """The parts that work beside a node (see `assembly`). The node never calls them during its own construction."""
@@ -197,10 +200,12 @@ class RaftNode(DictCopy, EngineListener):
         """Become a member of the cluster that the newcomer has founded or joined."""
         own = self.engine.address
         members = beginning.members
-        known = named_among([*members.voters, *members.learners], own)
-        self.store.member.enter(Identity(beginning.cluster_id, beginning.node_id, known), members)
-        if known != own:
-            raise StorageError(f"{own} has joined a cluster that spells its address {known}: open it again to use that")
+        spelling = named_among([*members.voters, *members.learners], own)
+        self.store.member.enter(Identity(beginning.cluster_id, beginning.node_id, spelling), members)
+        if spelling != own:
+            raise StorageError(
+                f"{own} has joined a cluster that spells its address {spelling}: open it again to use that"
+            )
         self._last_run.note_cluster(beginning.cluster_id)
         self.engine.transport.enter(beginning.cluster_id)
         self.engine.enter()
@@ -223,11 +228,8 @@ class RaftNode(DictCopy, EngineListener):
         for observer in self.observers:
             observer.on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
-        if news := self.machine.coordination.tokens.news:
-            if self.is_readable or self.is_unconfirmed:  # otherwise the last run has logged them
-                for line in news:
-                    logger.info("%s: %s", self.engine.address, line)
-            news.clear()
+        if self.machine.coordination.tokens.news:
+            self._log_token_news()
         if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
             self._update_member_file()
@@ -294,66 +296,81 @@ class RaftNode(DictCopy, EngineListener):
         token = self.machine.coordination.tokens.by_id.get(token_id)
         return None if token is None else token.verifier
 
+    def _log_token_news(self) -> None:
+        """Log the tokens that were created or have ended, unless this node is replaying what its last run logged."""
+        news = self.machine.coordination.tokens.news
+        if self.is_readable or self.is_unconfirmed:
+            for line in news:
+                logger.info("%s: %s", self.engine.address, line)
+        news.clear()
+
     def log_refusal(self, name: str, why: str) -> None:
         """Log that the token with this name was refused something, unless that happens too often. Only the node's
         thread may call this."""
         text = f"refused: {printable(redacted(why))}"
         self._refusals.log(f"the token {name!r}", self.engine.clock(), text, most=REFUSAL_LINES)
 
-    # -- steps --------------------------------------------------------------------------------------------------------
-
-    def _hide_expired(self) -> None:
-        """If the next log entry is a `Tick` that will remove expired keys, hide these keys from readers now.
-
-        Otherwise readers would have to wait until a majority has the `Tick` on disk. All entries before the `Tick` must
-        already be applied, because one of them may extend a key's ttl.
-        """
-        state = self.engine.state
-        machine = self.machine
-        self.reads.ahead = False
-        if machine.coordination.leases.expiring and state.last_applied == state.commit_index:
-            for entry in state.log.entries_from(state.last_applied + 1, 0):
-                if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
-                    self.reads.ahead = machine.hide_expired(tick.milliseconds)
+    # -- opening ------------------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
-        """Apply all log entries that are known to be committed, before the first read. If this node is the only voter,
-        that means the whole log, and it also ends what has expired meanwhile, and the leases of its last process.
+        """Apply all log entries that are known to be committed, before the first read.
 
         The previous run may have applied more entries before it was killed, and readers may have seen their effects.
         So readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
         that the copy is up to date.
         """
-        engine = self.engine
-        rest = engine.log.entries_from(engine.state.last_applied + 1, 1 << 62)
-        self._may_have_shown = next((entry.index for entry in reversed(rest) if cmd.changes_state(entry.command)), 0)
+        state = self.engine.state
+        self._may_have_shown = self._last_unapplied_write()
         self.withhold_copy()
-        while engine.state.last_applied < engine.state.commit_index:
-            engine.apply()
+        while state.last_applied < state.commit_index:
+            self.engine.apply()
         if self.store.skip_revisions(self.machine):
             self.history.reset()  # watchers may have seen later changes, which are lost
         self._last_run.note_leases(self.leases.ids)
         self.leases.end_leases_of(self._last_run.dead_leases)
-        last_index = engine.log.last_index
-        now = self.cluster_clock.now()
-        while engine.state.members.voters == {engine.state.address} and (
-            engine.state.last_applied < last_index or self.machine.coordination.clock.is_due(now) or self.proposals.busy
-        ):
-            self.step()
-        if engine.state.members.all == {engine.state.address} and self.feature_level.waits_for:
-            self.step()  # raises the level, unless this node holds it
-        for _ in range(2):  # one step to become the leader, and one to set the limit before the first write
-            if engine.state.members.voters == {engine.state.address} and self._limit_keeper.is_outdated:
-                engine.needs_full_step = True
-                self.step()
+        self._catch_up_if_only_voter()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
-        if engine.state.last_applied >= max(self.store.member.joined_at, 1):
+        if state.last_applied >= max(self.store.member.joined_at, 1):
             self.loaded_at = 0
-        if engine.state.members.voters == {engine.state.address}:
-            self.confirmed_at = engine.state.last_applied
+        if self._is_only_voter():
+            self.confirmed_at = state.last_applied
         self._show_if_due()
         self._update_member_file()
+
+    def _last_unapplied_write(self) -> int:
+        """Return the index of the last entry that will change the state when it is applied, or 0 if there is none."""
+        unapplied = self.engine.log.entries_from(self.engine.state.last_applied + 1, ANY_SIZE)
+        for entry in reversed(unapplied):
+            if cmd.changes_state(entry.command):
+                return entry.index
+        return 0
+
+    def _is_only_voter(self) -> bool:
+        return self.engine.state.members.voters == {self.engine.state.address}
+
+    def _catch_up_if_only_voter(self) -> None:
+        """A node that needs no other vote can commit at once. So before the first call, it applies its whole log, ends
+        what has expired and the leases of its last process, raises the feature level, and sets the dict's limit."""
+        state = self.engine.state
+        last_index = self.engine.log.last_index
+        opened_at = self.cluster_clock.now()
+
+        def is_behind() -> bool:
+            has_expired = self.machine.coordination.clock.is_due(opened_at)
+            return state.last_applied < last_index or has_expired or self.proposals.busy
+
+        while self._is_only_voter() and is_behind():
+            self.step()
+        is_only_member = state.members.all == {state.address}
+        if is_only_member and self.feature_level.waits_for:
+            self.step()  # raises the level, unless this node holds it back
+        for _ in range(2):  # one step to become the leader, and one to set the limit
+            if self._is_only_voter() and self._limit_keeper.is_outdated:
+                self.engine.needs_full_step = True
+                self.step()
+
+    # -- whether the copy may be read ---------------------------------------------------------------------------------
 
     def _seek_confirmation(self) -> None:
         """Any linearizable read confirms the copy. So make one as soon as there is a leader."""
@@ -365,12 +382,9 @@ class RaftNode(DictCopy, EngineListener):
             self.reads.submit(Read(do_nothing))
 
     def _show_if_due(self) -> None:
+        """Let readers in, if the copy is neither older than what they have seen nor waiting to be confirmed."""
         if self.is_unconfirmed or self._is_as_new():
             self.show_when_confirmed(self.confirmed_at is not None)
-
-    def _update_member_file(self) -> None:
-        if self._member_file is not None:
-            self._member_file.update(self.origin)
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
@@ -381,21 +395,6 @@ class RaftNode(DictCopy, EngineListener):
             f"{self.last_repair.progress()}. Try again, or call wait_ready(). If it makes no progress, check "
             f"{self.needed}"
         )
-
-    @property
-    def waiting_for(self) -> str | None:
-        """See `Status.waiting_for`."""
-        if (newcomer := self.newcomer) is not None:
-            return newcomer.waiting_for
-        if self.failure is not None or self.read_only is not None:
-            return None
-        return why_no_leader(self.engine, self.founder_check, self._settings.given_peers)
-
-    def status_for(self, release: Release, status: Status) -> Status:
-        """Return a status of this node as a command or program of that release understands it."""
-        if release.version in MISREADS_WAITING_FOR and status.cluster_id and not has_lost_directory(self.engine):
-            return replace(status, waiting_for=None)
-        return status
 
     @property
     @override
@@ -429,15 +428,18 @@ class RaftNode(DictCopy, EngineListener):
         """Whether this copy includes what the cluster had when this node joined, or when it last heard from the leader.
         A new leader's commit index may be too low, so the copy must also include an entry of its term."""
         state = self.engine.state
-        told = self.engine.follower.leader_commit
-        if 0 < self.store.member.joined_at <= state.last_applied or self.reads.ready:
+        has_applied_its_admission = 0 < self.store.member.joined_at <= state.last_applied
+        if has_applied_its_admission or self.reads.ready:
             return True
-        return state.log.term_at(state.last_applied) == state.term > 0 and (
-            state.is_leader or state.last_applied >= told
-        )
+        if state.term == 0 or state.log.term_at(state.last_applied) != state.term:
+            return False
+        return state.is_leader or state.last_applied >= self.engine.follower.leader_commit
+
+    # -- steps --------------------------------------------------------------------------------------------------------
 
     @override
     def step(self) -> None:
+        """Take a full or a short step. This runs for every write, so it tests before it calls."""
         if self.read_only is not None:
             self._step_read_only()
             return
@@ -459,10 +461,7 @@ class RaftNode(DictCopy, EngineListener):
         self.step_end.stepping = get_ident()
         try:
             if is_full:
-                self._answer_calls()
-                engine.step()
-                leader = engine.state.leader and engine.address_of(engine.state.leader)
-                self.statistics.sample(self.machine.revision, engine.state.term, leader)
+                self._take_full_step()
             else:
                 if self.machine.coordination.leases.expiring:
                     self._hide_expired()
@@ -475,6 +474,8 @@ class RaftNode(DictCopy, EngineListener):
                         engine.needs_full_step = True
                 if engine.needs_replication or self.store.pending or engine.replication.commit_due < inf:
                     engine.replicate()
+
+            # Show readers and watchers what was applied.
             if history.newest != self.machine.revision:
                 history.follow()
             if self.machine.coordination.leases.expiring or self.reads.ahead:
@@ -493,6 +494,8 @@ class RaftNode(DictCopy, EngineListener):
             self.step_end.end()
         for feed in self.after_step:
             feed()
+
+        # Callers have their answers now, so the rest doesn't delay them.
         if self.store.table.due:
             self.store.update_table()
             self._limit_keeper.fit_memory(size_of(self.machine))  # much may be written between two full steps
@@ -502,11 +505,36 @@ class RaftNode(DictCopy, EngineListener):
         elif self.store.table.leftover:
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
 
+    def _take_full_step(self) -> None:
+        engine = self.engine
+        self._answer_calls()
+        engine.step()
+        leader = engine.state.leader
+        leader_address = None if leader is None else engine.address_of(leader)
+        self.statistics.sample(self.machine.revision, engine.state.term, leader_address)
+
+    def _hide_expired(self) -> None:
+        """If the next log entry is a `Tick` that will remove expired keys, hide these keys from readers now.
+
+        Otherwise readers would have to wait until a majority has the `Tick` on disk. All entries before the `Tick` must
+        already be applied, because one of them may extend a key's ttl.
+        """
+        state = self.engine.state
+        self.reads.ahead = False
+        if not self.machine.coordination.leases.expiring or state.last_applied != state.commit_index:
+            return
+        upcoming = state.log.entries_from(state.last_applied + 1, 0)  # at most one entry
+        if upcoming and cmd.is_tick(upcoming[0].command):
+            tick = cmd.decode(upcoming[0].command)
+            if isinstance(tick, cmd.Tick):
+                self.reads.ahead = self.machine.hide_expired(tick.milliseconds)
+
     def _do_upkeep(self) -> None:
         """After a full step, advance the background work, and work out when the next timer is due."""
         engine = self.engine
         self._has_snapshot = engine.snapshots.under_way
-        self.store.file.note_applied(engine.state.last_applied, self.machine.term_ids.at(engine.state.last_applied))
+        applied = engine.state.last_applied
+        self.store.file.note_applied(applied, self.machine.term_ids.at(applied))
         self._update_member_file()
         if self.last_repair.is_loading:
             self.last_repair.follow(self.loaded_at is not None)
@@ -514,7 +542,8 @@ class RaftNode(DictCopy, EngineListener):
             self._listener.on_scrubbed()
         self.shrinker.step()
         self._refusals.tick(engine.clock())
-        if self.machine.key_runs.advance(self.machine.next_position):
+        has_more_to_sort = self.machine.key_runs.advance(self.machine.next_position)
+        if has_more_to_sort:
             engine.needs_full_step = True
         jobs_due = self._listener.after_full_step()
         self._timers_due = min(
@@ -526,6 +555,10 @@ class RaftNode(DictCopy, EngineListener):
             self.scrubber.next_deadline(),
             self.shrinker.next_deadline(),
         )
+
+    def _update_member_file(self) -> None:
+        if self._member_file is not None:
+            self._member_file.update(self.origin)
 
     @override
     def become_read_only(self, why: str) -> None:
@@ -571,8 +604,9 @@ class RaftNode(DictCopy, EngineListener):
     def idle_until(self) -> float:
         engine = self.engine
         if self.read_only is not None:
-            busy = self._calls or engine.needs_full_step or engine.needs_replication
-            return -inf if busy else min(self._timers_due, engine.transport.due)
+            if self._calls or engine.needs_full_step or engine.needs_replication:
+                return -inf
+            return min(self._timers_due, engine.transport.due)
         due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
         self._full_step_due = due
         if (
@@ -587,12 +621,16 @@ class RaftNode(DictCopy, EngineListener):
         due = min(due, engine.replication.commit_due)
         if self.is_unconfirmed:
             due = min(due, self.fallback_due())
-        return min(due, self.reads.next_deadline()) if self.reads.new else due
+        if self.reads.new:
+            due = min(due, self.reads.next_deadline())
+        return due
 
     @override
     def is_due(self, due: float) -> bool:
         engine = self.engine
         return engine.needs_replication or engine.needs_full_step or engine.clock() >= due
+
+    # -- stopping -----------------------------------------------------------------------------------------------------
 
     def abandon(self, failure: ReplidictError) -> None:
         """Release the files in a forked child, where the node's thread does not exist. From now on, all calls raise
@@ -625,6 +663,24 @@ class RaftNode(DictCopy, EngineListener):
             ends.callback(self.reads.stop, failure)
             ends.callback(self.proposals.stop, failure)
 
+    # -- status -------------------------------------------------------------------------------------------------------
+
+    @property
+    def waiting_for(self) -> str | None:
+        """See `Status.waiting_for`."""
+        newcomer = self.newcomer  # read once, because the node's thread may reset it
+        if newcomer is not None:
+            return newcomer.waiting_for
+        if self.failure is not None or self.read_only is not None:
+            return None
+        return why_no_leader(self.engine, self.founder_check, self._settings.given_peers)
+
+    def status_for(self, release: Release, status: Status) -> Status:
+        """Return a status of this node as a command or program of that release understands it."""
+        if release.version in MISREADS_WAITING_FOR and status.cluster_id and not has_lost_directory(self.engine):
+            return replace(status, waiting_for=None)
+        return status
+
     @override
     def round_trips(self) -> dict[str, float]:
         state = self.engine.state
@@ -640,17 +696,24 @@ class RaftNode(DictCopy, EngineListener):
             return None
         return blame_link_to_leader("this node", state.address_of(leader.address), behind, state.options)
 
+    def _role(self) -> Any:
+        """Return `Status.role`."""
+        state = self.engine.state
+        if isinstance(self.failure, RemovedError):
+            return "removed"
+        if self.failure is not None:
+            return "stopped"
+        members = state.members
+        if state.address in members.learners or members.has_forgotten(self.store.member.identity.node_id):
+            return "learner"
+        return state.role.value
+
     @override
     def status(self) -> Status:
         engine = self.engine
         store = self.store
-        role: Any = engine.state.role.value
         members = engine.state.members
-        if engine.state.address in members.learners or members.has_forgotten(store.member.identity.node_id):
-            role = "learner"
         stopped = self.failure is not None
-        if stopped:
-            role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
         peers = list(engine.peers.values())
         addresses = engine.state.shown()
 
@@ -661,14 +724,16 @@ class RaftNode(DictCopy, EngineListener):
             return tuple(sorted(addresses.get(name, name) for name in names))
 
         digest_index, digest = self.machine.digested
-        scrubbed = self.scrubber.ended
+        scrubbed_at = self.scrubber.ended
         now = engine.clock()
         zones = engine.autopilot.zones()
+        voter_zones = [zone for name, zone in zones.items() if name in members.voters]
+        other_cluster = [address for address, until in self.other_cluster.items() if now < until]
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.member.identity.node_id,
             cluster_id=store.member.identity.cluster_id,
-            role=role,
+            role=self._role(),
             is_leader=engine.state.is_leader and not stopped,
             leader=shown(engine.state.leader),
             term=engine.state.term,
@@ -694,7 +759,7 @@ class RaftNode(DictCopy, EngineListener):
             differing=len(engine.digest_comparison.differing),
             scrub_passes=self.scrubber.passes,
             scrub_bytes=self.scrubber.bytes,
-            scrub_age=None if scrubbed is None else now - scrubbed,
+            scrub_age=None if scrubbed_at is None else now - scrubbed_at,
             room_bytes=store.file.space.room,
             entries_deleted=store.log.deleted_entries,
             entries_resent=engine.replication.entries_resent,
@@ -707,11 +772,11 @@ class RaftNode(DictCopy, EngineListener):
             standbys=all_shown(members.standbys),
             member_changes=engine.state.changes(),
             zone=engine.autopilot.zone or None,
-            voter_zones=tuple(sorted(zones[address] for address in zones.keys() & members.voters)),
+            voter_zones=tuple(sorted(voter_zones)),
             waiting_for=self.waiting_for,
             repaired_at=self.last_repair.at,
             failure_tolerance=0 if stopped else engine.failure_tolerance.current(),
             archive_lag=self._listener.archive_lag(),
-            other_cluster=tuple(sorted(address for address, until in self.other_cluster.items() if now < until)),
+            other_cluster=tuple(sorted(other_cluster)),
         )
         return self._with_faults(status)

@@ -16,6 +16,7 @@ from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity
 from replidict.transport.tcp_transport import TcpTransport
 from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
 
 
 class LocalClients:
@@ -53,6 +54,7 @@ class LocalClients:
             clock=engine.clock,
             max_frame_bytes=engine.state.options.max_frame_bytes,
             timeouts=Timeouts.of(engine.state.options),
+            programs=ProgramListener(),
         )
         transport.leave()
         return transport

@@ -82,9 +82,11 @@ from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import wal_of
 from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity, new_process_id
+from replidict.transport.process_connections import ProcessConnection
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
 from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
 
 logger = Logger(__name__)
 
@@ -112,7 +114,7 @@ def _renew_certificates(address: str, security: Security) -> None:
         logger.error("%s: keeps using its old certificates: %s", address, error)
 
 
-class NodeRunner(ThreadRunner):
+class NodeRunner(ThreadRunner, ProgramListener):
     """A node that this process has opened."""
 
     exit_order = 1
@@ -161,10 +163,10 @@ class NodeRunner(ThreadRunner):
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
-            if (listed := settings.discover) is not None and (listed or source is None):
-                source = listed.copy
+            source = _source_of_addresses(settings, source)
             load = partial(self._load_node, settings, security, join, codec, shared)
-            cleanup.push(_load_or_repair(load, Repairer(directory, settings, security, repair_source or source)))
+            repairer = Repairer(directory, settings, security, repair_source or source)
+            cleanup.push(_load_or_repair(load, repairer))
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
             self._codec = codec
@@ -174,28 +176,10 @@ class NodeRunner(ThreadRunner):
             self._connected = ConnectedProcesses(self.node, self.cluster)
             transport = self.node.engine.transport
             if isinstance(transport, TcpTransport):
-                clients = transport.clients
-                transport.on_process = self._connected.add
-                transport.verifier_of = self.node.verifier_of
-                read_index = self.node.engine.read_index
-                gate = transport.token_gate
-                gate.fresh_as_of = lambda: read_index.fresh_as_of
-                gate.places = CONNECTED_MAX
-                gate.identity = partial(cluster_identity, self.node)
-                self._serve(clients)
-            if self.parts.archiving is not None:
-                self._helpers.append(self.parts.archiving)
+                self._serve(transport.clients)
             if settings.archive is not None:
                 note_archive(directory.path, settings.archive)
-            if security is not None:
-                self._helpers += supersede_notifiers(self.node, security, self.node.store.member.recovered)
-                if source is not None:
-                    guard = _founding_guard(directory, settings)
-                    discovery = Discovery(self.node, security, source, settings.voter, settings.voter_count, guard)
-                    self._helpers.append(discovery)
-                if security.tls is not None:
-                    renew = partial(_renew_certificates, self.address, security)
-                    self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
+            self._add_helpers(settings, source)
             self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
             cleanup.pop_all()
         self._stuck_after = watchdog.stuck_after(options)
@@ -207,6 +191,21 @@ class NodeRunner(ThreadRunner):
         except BaseException:
             self.close()
             raise
+
+    def _add_helpers(self, settings: NodeSettings, source: Source | None) -> None:
+        """Add the threads that run as long as the node does."""
+        if self.parts.archiving is not None:
+            self._helpers.append(self.parts.archiving)
+        security = self.security
+        if security is None:
+            return
+        self._helpers += supersede_notifiers(self.node, security, self.node.store.member.recovered)
+        if source is not None:
+            guard = _founding_guard(self.directory, settings)
+            self._helpers.append(Discovery(self.node, security, source, settings.voter, settings.voter_count, guard))
+        if security.tls is not None:
+            renew = partial(_renew_certificates, self.address, security)
+            self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
 
     @override
     def _watch(self) -> None:
@@ -243,7 +242,16 @@ class NodeRunner(ThreadRunner):
             # Without a network or attached processes, nobody needs old log entries.
             serves_programs = security is not None or shared
             log_retain = options.log_retain if serves_programs else 0
-            store = self._open_store(settings, security, join, log_retain, cleanup)
+            _claim_file(directory, cleanup)
+            has_just_joined = _create_if_empty(directory, settings, join, cleanup)
+            store = _connect_store(directory, options.durability, log_retain, cleanup)
+            if join is None:
+                take_correction(store, settings.address, settings.founders)
+            elif not has_just_joined:
+                has_just_joined = join_instead(store, settings.listen, join)
+            _check_owner(store, directory.path, settings, security)
+            if join is not None and not has_just_joined:
+                self._check_joined(store, join)
             self.address = store.member.identity.address
             self.path = directory.path
             self.parts = NodeParts(
@@ -283,69 +291,22 @@ class NodeRunner(ThreadRunner):
         self._status_calls = StatusCalls(security, Timeouts.of(settings.options).handshake)
         return replace(
             without_network,
-            transport=_network(store, settings, security, cleanup),
+            transport=_network(store, settings, security, self, cleanup),
             node_id_at=partial(_node_id_at, security),
             status_at=self._status_calls.begin,
         )
 
-    def _open_store(
-        self,
-        settings: NodeSettings,
-        security: Security | None,
-        join: Joiner | None,
-        log_retain: int,
-        cleanup: ExitStack,
-    ) -> Store:
-        """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
-        the node is still a member."""
-        directory = self.directory
-        address = settings.address
-        durability = settings.options.durability
-        if _inode(directory.file) in _files_of_parents:
-            raise StorageError(
-                f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
-                "allow it to open that again: use share=True in both, or start this process in another way"
-            )
-        _files.add(directory.file)
-        cleanup.callback(_files.discard, directory.file)
-        if join is not None:
-            joined = directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
-        elif settings.discover is not None and directory.joining.exists():
-            directory.create_database(address, partial(_resume_joining, directory, settings))
-        elif directory.create_database(address, partial(_found, directory, settings)):
-            cleanup.callback(directory.file.unlink)
-            cleanup.callback(wal_of(directory.file).unlink, missing_ok=True)
-            cleanup.callback(directory.mark.unlink, missing_ok=True)
-        try:
-            tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
-        except OSError as error:
-            raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
-        store = _connect_store(directory, durability, log_retain, cleanup)
-        if join is None:
-            take_correction(store, address, settings.founders)
-        elif not joined:
-            joined = join_instead(store, settings.listen, join)
-        members = {without_id(name) for name in (*store.member.members.voters, *store.member.members.learners)}
-        own = store.member.identity.address
-        has_moved = named_among([own], address) != own
-        if has_moved and (settings.discover is None or NO_NETWORK in (own, address)):
-            raise another_address(directory.path, own, address, members == {own})
-        if store.member.promises is not None and settings.discover is None:
-            raise ValueError(
-                f"{directory.path} is that of a node with discover= that is not a member yet, and other nodes may "
-                "count on its promises: give discover= again, or give this node an empty directory"
-            )
-        if store.member.members.excludes(store.member.identity):
-            raise removed(own)
-        if has_moved and security is not None:
-            _move(store, directory.path, settings, security)
-        if not (store.member.members.index or store.log.last_index):
-            members = {own}  # the other founders may never have connected, and may be in another cluster
-        if join is not None and not joined:
-            cluster_ids = {store.member.identity.cluster_id, *old_clusters(store.member.recovered)}
-            if not join.check_joined(directory.path, cluster_ids, members):
-                self._helpers.append(JoinCheck(join, directory.path, cluster_ids))
-        return store
+    def _check_joined(self, store: Store, join: Joiner) -> None:
+        """Check that `join=` names the cluster of a node that is a member already. If nobody answers, a helper thread
+        keeps trying."""
+        member = store.member
+        cluster_ids = {member.identity.cluster_id, *old_clusters(member.recovered)}
+        if member.members.index or store.log.last_index:
+            addresses = _member_addresses(store)
+        else:
+            addresses = {member.identity.address}  # the other founders may be in another cluster
+        if not join.check_joined(self.directory.path, cluster_ids, addresses):
+            self._helpers.append(JoinCheck(join, self.directory.path, cluster_ids))
 
     def _check_founders(self, founders: list[str]) -> None:
         """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because the members may have
@@ -455,6 +416,26 @@ class NodeRunner(ThreadRunner):
         handler = RequestHandler(self.node, clients, self.cluster, self.backups, self._codec, self.path, self.status)
         self._request_handlers.append(handler)
 
+    @override
+    def on_process(self, connection: ProcessConnection) -> None:
+        self._connected.add(connection)
+
+    @override
+    def most_processes(self) -> int:
+        return CONNECTED_MAX
+
+    @override
+    def verifier_of(self, token_id: str) -> bytes | None:
+        return self.node.verifier_of(token_id)
+
+    @override
+    def fresh_as_of(self) -> float:
+        return self.node.engine.read_index.fresh_as_of
+
+    @override
+    def cluster_identity(self) -> str:
+        return cluster_identity(self.node)
+
     def status(self) -> Status:
         """Return the node's status, including the attached processes, and the backlog of all its programs."""
         status = self.node.status() if self._attached is None else self._attached.status()
@@ -498,6 +479,14 @@ class NodeRunner(ThreadRunner):
         _of_parents.append(self.node)
 
 
+def _source_of_addresses(settings: NodeSettings, function: Source | None) -> Source | None:
+    """Return where `discover=` gets its addresses: from the list in the settings, or else the program's function."""
+    listed = settings.discover
+    if listed is None or (not listed and function is not None):
+        return function
+    return listed.copy
+
+
 def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool) -> MemberSettings:
     discovers = settings.discover is not None
     return MemberSettings(
@@ -531,11 +520,68 @@ def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitSt
     return load()
 
 
+def _claim_file(directory: Directory, cleanup: ExitStack) -> None:
+    """Record that this process uses the database. Raises `StorageError` if its parent did when it forked (rule 2)."""
+    if _inode(directory.file) in _files_of_parents:
+        raise StorageError(
+            f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
+            "allow it to open that again: use share=True in both, or start this process in another way"
+        )
+    _files.add(directory.file)
+    cleanup.callback(_files.discard, directory.file)
+
+
+def _create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner | None, cleanup: ExitStack) -> bool:
+    """Create the database, unless the directory has one. Returns whether the node has joined a cluster to do so."""
+    address = settings.address
+    if join is not None:
+        return directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
+    if settings.discover is not None and directory.joining.exists():
+        directory.create_database(address, partial(_resume_joining, directory, settings))
+        return False
+    has_founded = directory.create_database(address, partial(_found, directory, settings))
+    if has_founded:  # nobody knows of this node yet, so it leaves no files if it can't be opened
+        cleanup.callback(directory.file.unlink)
+        cleanup.callback(wal_of(directory.file).unlink, missing_ok=True)
+        cleanup.callback(directory.mark.unlink, missing_ok=True)
+    return False
+
+
+def _member_addresses(store: Store) -> set[str]:
+    members = store.member.members
+    return {without_id(name) for name in (*members.voters, *members.learners)}
+
+
+def _check_owner(store: Store, path: Path, settings: NodeSettings, security: Security | None) -> None:
+    """Check that the database belongs to this node, and that the node is still a member. A node with `discover=` may
+    have a new address, and is then moved there."""
+    member = store.member
+    stored_address = member.identity.address
+    has_moved = named_among([stored_address], settings.address) != stored_address
+    can_move = settings.discover is not None and NO_NETWORK not in (stored_address, settings.address)
+    if has_moved and not can_move:
+        is_alone = _member_addresses(store) == {stored_address}
+        raise another_address(path, stored_address, settings.address, is_alone)
+    if member.promises is not None and settings.discover is None:
+        raise ValueError(
+            f"{path} is that of a node with discover= that is not a member yet, and other nodes may "
+            "count on its promises: give discover= again, or give this node an empty directory"
+        )
+    if member.members.excludes(member.identity):
+        raise removed(stored_address)
+    if has_moved and security is not None:
+        _move(store, path, settings, security)
+
+
 def _connect_store(
     directory: Directory, durability: Literal["fsync", "process"], log_retain: int, cleanup: ExitStack
 ) -> Store:
     """Open an existing database. After a crash, its rows are checked before the write-ahead log is copied into it, so
     that damaged files stay as they were found. Raises `StorageError`."""
+    try:
+        tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
+    except OSError as error:
+        raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
     file = directory.file.absolute()
     checked: dict[sqlite3.Connection, Store] = {}  # `connect` reconnects if it converts the file of an old release
 
@@ -662,7 +708,9 @@ def _after_fork_in_child() -> None:
 in_forked_child(_after_fork_in_child)
 
 
-def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
+def _network(
+    store: Store, settings: NodeSettings, security: Security, programs: ProgramListener, cleanup: ExitStack
+) -> MakeTransport:
     """Return the factory that the engine calls to create the node's transport."""
     options = settings.options
     identity = store.member.identity
@@ -687,6 +735,7 @@ def _network(store: Store, settings: NodeSettings, security: Security, cleanup: 
             clock=clock,
             max_frame_bytes=options.max_frame_bytes,
             timeouts=Timeouts.of(options),
+            programs=programs,
         )
         cleanup.callback(made.destroy)
         return made

@@ -9,6 +9,8 @@ from contextlib import closing
 from functools import partial
 from math import inf
 
+from typing_extensions import override
+
 from replidict.client import Client
 from replidict.errors import ReplidictError, StorageError, printable
 from replidict.protocol.client_messages import RepairQuestion, RepairRequest, RepairVerdict
@@ -27,6 +29,7 @@ from replidict.storage.directory import Directory, InitialState
 from replidict.transport.handshake import NodeIdentity
 from replidict.transport.tcp_transport import TcpTransport
 from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
 
 POLL = 0.01  # how often a wait checks whether it is over, in seconds
 RETRY_PAUSE = 0.1  # how long to wait between two questions, in seconds
@@ -173,7 +176,7 @@ class _LeaderSearch:
         return "; ".join(f"{address}: {self._reasons[address]}" for address in addresses) or "nobody was asked"
 
 
-class _CallbackListener:
+class _CallbackListener(ProgramListener):
     """Shows the successor's id to whoever calls the node's address, and refuses everything else. It stands in for the
     engine of its transport."""
 
@@ -191,10 +194,14 @@ class _CallbackListener:
                 clock=clock,
                 max_frame_bytes=settings.options.max_frame_bytes,
                 timeouts=Timeouts.of(settings.options),
+                programs=self,
             )
         except ReplidictError as error:
             raise RepairRefusedError(f"the leader could not call it back: {error}") from error
-        self._transport.token_gate.fresh_as_of = lambda: -inf  # so that no token is taken for revoked
+
+    @override
+    def fresh_as_of(self) -> float:
+        return -inf  # so that no token is taken for revoked
 
     def last_index(self) -> int:
         return 0

@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
@@ -64,7 +65,7 @@ from replidict.server.supersede_notifier import take_notice
 from replidict.status import Status, without_digest
 from replidict.storage.atomic_files import remove
 from replidict.storage.backup import not_made
-from replidict.transport.admission import CLIENTS_MAX, Clients, TokenInUse
+from replidict.transport.admission import CLIENTS_MAX, Clients, RequestListener, TokenInUse
 from replidict.version import Release
 
 # -- watch streams ----------------------------------------------------------------------------------------------------
@@ -254,7 +255,7 @@ Handler = Callable[[Any, _Call], Answer | Iterator[Answer] | None]
 """Handles a request. Returns its answer, its partial answers, or None if it has no result."""
 
 
-class RequestHandler:
+class RequestHandler(RequestListener):
     """Handles the requests of one node's clients. Only the node's thread may call `on_request` and
     `on_over`. Any thread may call `close` and `join`."""
 
@@ -327,11 +328,10 @@ class RequestHandler:
             msg.ListTokensRequest: self._list_tokens,
             msg.RevokeTokenRequest: self._revoke_token,
         }
-        clients.on_request = self.on_request
-        clients.on_over = self.on_over
-        clients.access_of = self._access_of
+        clients.serve_with(self)
 
-    def _access_of(self, token_id: str) -> Access | None:
+    @override
+    def access_of(self, token_id: str) -> Access | None:
         token = self._node.machine.coordination.tokens.by_id.get(token_id)
         return None if token is None else token.access
 
@@ -352,6 +352,7 @@ class RequestHandler:
     def _all_pools(self) -> list[Workers]:
         return [pool for pools in (self._pools, *self._token_pools.values()) for pool in pools.values()]
 
+    @override
     def on_request(self, client: int, request: Request) -> None:
         """Answer a status request at once. Pass any other request to a worker thread."""
         token = self._clients.token_of(client)
@@ -361,6 +362,7 @@ class RequestHandler:
         elif not self._put(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
             self._end(client, _failed(request, ReplidictError(NO_THREAD)))
 
+    @override
     def on_over(self, client: int, request: Request) -> None:
         """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
         handling it."""
@@ -521,7 +523,7 @@ class RequestHandler:
 
     def _may_read_now(self, token_id: str, key: Hashable) -> bool:
         """A token may get more rights during a watch."""
-        return (access := self._access_of(token_id)) is not None and access.may_read(key)
+        return (access := self.access_of(token_id)) is not None and access.may_read(key)
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
         key = decode_key(request.key)

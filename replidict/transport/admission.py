@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from math import inf
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -100,6 +100,20 @@ class ClientState:
         return not self.under_way and self.connection.idle and not self.connection.session.held
 
 
+class RequestListener(Protocol):
+    """Handles the requests of clients. It is called in the node's thread, and must not block."""
+
+    def on_request(self, client: int, request: Request) -> None:
+        """Called with a client's number and its request."""
+
+    def on_over(self, client: int, request: Request) -> None:
+        """Called when a request times out or its client disconnects. The request may already be running. If it isn't,
+        it must not be started."""
+
+    def access_of(self, token_id: str) -> Access | None:
+        """Return what the token with this id allows, or None if it has ended."""
+
+
 class Clients:
     """The clients that are connected to one node."""
 
@@ -116,17 +130,22 @@ class Clients:
         self._part = part
         self._drop = drop
         self.room = BYTES_MAX + max_frame_bytes
-        self.on_request: Callable[[int, Request], None] | None = None
-        """Called with a client's number and its request."""
-        self.on_over: Callable[[int, Request], None] = lambda number, request: None
-        """Called when a request times out or its client disconnects, with the client's number and the request. The
-        request may already be running. If it isn't, it must not be started."""
-        self.access_of: Callable[[str], Access | None] = lambda token_id: _NOTHING
-        """Returns what the token with this id allows, or None if it has ended."""
+        self._listener: RequestListener | None = None
         self._clients: dict[int, ClientState] = {}  # by a number that is never reused
         self._places = Shares()
         self._bytes = Shares()
         self._last = 0
+
+    def serve_with(self, listener: RequestListener) -> None:
+        """Pass requests to this listener. Until this is called, clients are told that the node is not ready."""
+        self._listener = listener
+
+    def _access_of(self, token_id: str) -> Access | None:
+        return _NOTHING if self._listener is None else self._listener.access_of(token_id)
+
+    def _on_over(self, number: int, request: Request) -> None:
+        assert self._listener is not None  # or the request would not have been accepted
+        self._listener.on_over(number, request)
 
     def __len__(self) -> int:
         return len(self._clients)
@@ -143,7 +162,7 @@ class Clients:
                 return
             self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
         self._last += 1
-        token = None if token_id is None else TokenInUse(token_id, self.access_of(token_id) or _NOTHING)
+        token = None if token_id is None else TokenInUse(token_id, self._access_of(token_id) or _NOTHING)
         self._clients[self._last] = ClientState(connection, now, token)
         connection.client = self._last
 
@@ -153,7 +172,7 @@ class Clients:
         self._places.give_back(client.token_id)
         for asked in client.under_way.values():
             self._bytes.give_back(client.token_id, asked.size)
-            self.on_over(number, asked.request)
+            self._on_over(number, asked.request)
 
     def on_message(self, number: int, request: Request, now: float) -> None:
         """Accept a client's request, or disconnect the client if it exceeds a limit."""
@@ -161,7 +180,7 @@ class Clients:
         size = sum(map(_size_of, msgspec.structs.astuple(request)))
         if request.id in client.under_way or not request.id:
             self._disconnect_with_error(client.connection, f"the id {request.id} can't be used (again)")
-        elif self.on_request is None:
+        elif self._listener is None:
             self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
         elif (ended := self._ended(client)) is not None:
             self._queue(client.connection, self.frame(replace(ended, id=request.id)))
@@ -175,7 +194,7 @@ class Clients:
             begin_by = now + request.timeout if request.timeout else inf
             client.under_way[request.id] = PendingRequest(request, size, begin_by)
             client.since = now
-            self.on_request(number, request)
+            self._listener.on_request(number, request)
 
     def answer(self, number: int, request_id: int, framed: bytes, last: bool) -> Literal["sent", "full", "gone"]:
         """Send an answer that was encoded by `frame`. Set `last` if no more answers to the request will follow.
@@ -227,7 +246,7 @@ class Clients:
         """Return the error for a client whose token has ended or lost a right. Otherwise, give it any new rights."""
         if (token := client.token) is None:
             return None
-        current = self.access_of(token.id)
+        current = self._access_of(token.id)
         if (error := token.access.refusal(current)) is not None:
             return FailedAnswer(0, *pack(error))
         if current is not None:
@@ -265,7 +284,7 @@ class Clients:
             client.since = now
         for asked in list(client.under_way.values()):
             if now >= asked.begin_by:
-                self.on_over(number, asked.request)
+                self._on_over(number, asked.request)
         if not connection.idle:
             return client.since + STALL_MAX, "stalled", "it does not take its answers"
         if connection.session.held:

@@ -37,7 +37,7 @@ from replidict.transport.handshake import (
 from replidict.transport.process_connections import PROCESS_SILENCE, ProcessConnection
 from replidict.transport.sockets import HANDSHAKES_PER_TICK, Listener, SocketConnection, Traffic
 from replidict.transport.timeouts import PING_INTERVAL, Timeouts
-from replidict.transport.token_gate import CHECK_INTERVAL, TokenGate
+from replidict.transport.token_gate import CHECK_INTERVAL, ProgramListener, TokenGate
 from replidict.version import Release
 
 # -- tcp transport ----------------------------------------------------------------------------------------------------
@@ -177,6 +177,7 @@ class TcpTransport(Transport):
         clock: Callable[[], float],
         max_frame_bytes: int,
         timeouts: Timeouts,
+        programs: ProgramListener,
     ) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
         self._engine: MemberInterface = sync_obj
@@ -199,11 +200,8 @@ class TcpTransport(Transport):
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
         self.clients = Clients(self._traffic.queue, self._send_and_close, self._traffic.fail, max_frame_bytes)
-        self.token_gate = TokenGate(self._traffic, timeouts.handshake / 2, max_frame_bytes, self._certificate)
-        self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
-        """Called when a connected process has authenticated. It must either serve or close the connection."""
-        self.verifier_of: Callable[[str], bytes | None] = lambda token_id: None
-        """Returns the verifier of the token with this id, or None if the token is unknown, revoked or expired."""
+        self.token_gate = TokenGate(self._traffic, programs, timeouts.handshake / 2, max_frame_bytes, self._certificate)
+        self._programs = programs
         self.due = -inf
         self._wake = -inf
         self._destroyed = False
@@ -311,7 +309,7 @@ class TcpTransport(Transport):
         self.due = self._wake
         if self.token_gate.waiting:
             for connection in list(self.token_gate.waiting):
-                self.token_gate.check(connection, now, self.verifier_of)
+                self.token_gate.check(connection, now)
             self.due = min(self.due, now + CHECK_INTERVAL)
         if self._dialing.probes:
             self.due = min(self.due, now + PROBE_INTERVAL)
@@ -391,7 +389,7 @@ class TcpTransport(Transport):
                 self.token_gate.check_room(connection, session.token_id)
         elif session.names_token:
             if not connection.dead:
-                self.token_gate.check(connection, connection.heard_at, self.verifier_of)
+                self.token_gate.check(connection, connection.heard_at)
                 self.due = min(self.due, connection.heard_at + CHECK_INTERVAL)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
             self._expect(connection, session.peer)
@@ -409,13 +407,13 @@ class TcpTransport(Transport):
         if connection.dead:
             return
         if (token_id := session.token_id) is not None and (
-            self.verifier_of(token_id) is None
+            self._programs.verifier_of(token_id) is None
             or (session.keeps_copy and not self.token_gate.add_process(connection, token_id))
         ):  # this has changed during the handshake, and the program's next attempt is refused with the reason
             self._traffic.fail(connection, "dropped", "its token is no longer accepted")
             return
         if session.keeps_copy:
-            self.on_process(ProcessConnection(self._traffic, connection))
+            self._programs.on_process(ProcessConnection(self._traffic, connection))
             return
         if session.is_client:
             self.clients.come(connection, now)

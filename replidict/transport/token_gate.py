@@ -20,7 +20,6 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
 
 from replidict.errors import SecurityError
@@ -28,6 +27,7 @@ from replidict.runtime.shares import Shares
 from replidict.runtime.threads import CallInThread
 from replidict.transport.certificate import Certificate, make_certificate
 from replidict.transport.framing import WireError
+from replidict.transport.process_connections import ProcessConnection
 from replidict.transport.sockets import SocketConnection, Traffic
 
 CHECK_INTERVAL = 0.005  # how often a waiting handshake is looked at, in seconds
@@ -36,14 +36,45 @@ INCOMPLETE_BYTES = 64 * 1024 * 1024
 UNKNOWN = "the cluster doesn't know this token: it is wrong, was revoked or has expired. Ask for a new one"
 
 
+class ProgramListener:
+    """What a transport asks its node about the programs that connect, and tells it of them. It calls these methods in
+    the node's thread. This base class knows no token, and serves no process."""
+
+    def on_process(self, connection: ProcessConnection) -> None:
+        """Serve or close the connection of a process that has authenticated."""
+        connection.close()
+
+    def most_processes(self) -> int:
+        """Return how many connected processes the node serves at most."""
+        return 0
+
+    def verifier_of(self, token_id: str) -> bytes | None:
+        """Return the verifier of the token with this id, or None if the token is unknown, revoked or expired."""
+        return None
+
+    def fresh_as_of(self) -> float:
+        """Return the time up to which the node's copy includes everything that was committed."""
+        return inf
+
+    def cluster_identity(self) -> str:
+        """Return the identity of the node's cluster, as it is told to connected processes."""
+        return ""
+
+
 class TokenGate:
     """The connections of the holders of tokens to one node."""
 
     def __init__(
-        self, traffic: Traffic, patience: float, max_frame_bytes: int, certificate: Certificate | None
+        self,
+        traffic: Traffic,
+        listener: ProgramListener,
+        patience: float,
+        max_frame_bytes: int,
+        certificate: Certificate | None,
     ) -> None:
         """A handshake waits for at most `patience` seconds."""
         self._traffic = traffic
+        self._listener = listener
         self._patience = patience
         self._room = INCOMPLETE_BYTES + max_frame_bytes
         self._certificate = certificate
@@ -52,25 +83,19 @@ class TokenGate:
         """The handshakes that wait, each with the time at which its `Hello` arrived."""
         self._processes: dict[str, set[SocketConnection]] = {}  # by token id
         self._shares = Shares()
-        self.fresh_as_of: Callable[[], float] = lambda: inf
-        """Returns the time up to which the node's copy includes everything that was committed."""
-        self.identity: Callable[[], str] = lambda: ""
-        """Returns the identity of the node's cluster, as it is told to connected processes."""
-        self.places = 1024
-        """How many connected processes the node serves at most."""
 
-    def check(self, connection: SocketConnection, now: float, verifier_of: Callable[[str], bytes | None]) -> None:
+    def check(self, connection: SocketConnection, now: float) -> None:
         """Answer or refuse the `Hello` of a token's holder, or add its connection to `waiting`."""
         session = connection.session
         since = self.waiting.pop(connection, now)
         assert session.peer is not None
         token_id = session.peer.token_id
-        if (verifier := verifier_of(token_id)) is None:
-            if self.fresh_as_of() >= since:
-                self._end(connection, session.token_refusal(UNKNOWN, self.identity()))
+        if (verifier := self._listener.verifier_of(token_id)) is None:
+            if self._listener.fresh_as_of() >= since:
+                self._end(connection, session.token_refusal(UNKNOWN, self._listener.cluster_identity()))
                 return
             why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
-        elif session.keeps_copy and not self._shares.is_within_share(token_id, self.places):
+        elif session.keeps_copy and not self._shares.is_within_share(token_id, self._listener.most_processes()):
             held = len(self._processes.get(token_id, ()))
             why = f"this node has no room for more than {held} processes with this token: close some, or add a member"
             self._refuse(connection, "share", why)
@@ -109,7 +134,7 @@ class TokenGate:
 
     def add_process(self, connection: SocketConnection, token_id: str) -> bool:
         """Count a process that has authenticated. Returns False if others have taken its place since its `Hello`."""
-        if has_place := self._shares.take(token_id, self.places):
+        if has_place := self._shares.take(token_id, self._listener.most_processes()):
             self._processes.setdefault(token_id, set()).add(connection)
         return has_place
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from replidict.protocol import client_messages as msg
 from replidict.protocol import peer_messages
 from replidict.transport import admission, sockets
-from replidict.transport.admission import CLIENTS_MAX, REQUESTS_MAX
+from replidict.transport.admission import CLIENTS_MAX, REQUESTS_MAX, RequestListener
 from replidict.transport.framing import WireError, frame
 from replidict.transport.sockets import SEND_QUEUE_BYTES
 from tests.support.wire_nets import MAX_FRAME, Host, Net, RawPeer, Stranger, serves, warnings
@@ -48,7 +50,9 @@ def with_a_handler(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]
     """Two nodes, and the requests that clients have sent to the first one."""
     hosts = net.mesh(2, "plain")
     asked: list[tuple[int, msg.Request]] = []
-    hosts[0].wire.clients.on_request = lambda client, request: asked.append((client, request))
+    handler = mock.Mock(RequestListener)
+    handler.on_request = lambda client, request: asked.append((client, request))
+    hosts[0].wire.clients.serve_with(handler)
     return hosts, asked
 
 
@@ -108,8 +112,9 @@ def live_client(host: Host) -> sockets.SocketConnection:
 def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
     """A client that sends too many or invalid requests gets an error and is disconnected. The next client is served."""
     hosts, asked = with_a_handler(net)
+    handler = hosts[0].wire.clients._listener
     if what == "no handler":
-        hosts[0].wire.clients.on_request = None
+        hosts[0].wire.clients._listener = None
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
         if what == "too large":
@@ -127,7 +132,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         assert isinstance(message, msg.FailedAnswer) and (message.id, message.error) == (0, "ReplidictError")
         assert len(asked) == {"no handler": 0, "too large": REQUESTS_MAX - 1}.get(what, REQUESTS_MAX)
         assert hosts[0].wire.clients._bytes.total == 0 == len(hosts[0].wire.clients)
-        hosts[0].wire.clients.on_request = lambda client, request: asked.append((client, request))
+        hosts[0].wire.clients.serve_with(handler)
         RawClient(net, stranger, hosts[0]).request(1)
         seen = len(asked)
         net.run(lambda: len(asked) > seen)
@@ -317,7 +322,7 @@ def test_a_request_that_is_over(net: Net) -> None:
     """`on_over` is called for a request when its timeout has expired, or when its client has disconnected."""
     hosts, asked = with_a_handler(net)
     over: list[int] = []
-    hosts[0].wire.clients.on_over = lambda client, request: over.append(request.id)
+    hosts[0].wire.clients._listener.on_over = lambda client, request: over.append(request.id)
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
         client.request(1, timeout=3.0)

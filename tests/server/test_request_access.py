@@ -247,7 +247,7 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
             return bytes(data)
 
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60, codec=Codec()) as (node,):
-        handler = wire_of(node).clients.on_request.__self__
+        handler = wire_of(node).clients._listener
         value = b"a" + bytes(300_000)
         with client_with(node, node.create_token("app", write="app/")) as client:
             client.request(msg.SetRequest, KEY, encode(value))

@@ -25,6 +25,7 @@ from replidict.transport.framing import frame
 from replidict.transport.handshake import OPENED, NodeIdentity, WireSession
 from replidict.transport.tcp_transport import TcpTransport
 from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
 from tests.support.wire import Certificates, output_of
 
 MAX_FRAME = 6 * 1024 * 1024
@@ -130,11 +131,13 @@ class Host:
         self.on_identity_conflict = self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append
+        self.programs = ProgramListener()
         self.wire = TcpTransport(
             self, Node(address), [Node(peer) for peer in peers], poller=self.poller,
             identity=NodeIdentity("c1", f"id of {address}", address, may_hold_lease, process_id),
             security=security,
             clock=lambda: net.now, max_frame_bytes=MAX_FRAME, timeouts=Timeouts.of(options or Options()),
+            programs=self.programs,
         )  # fmt: skip
         self.wire.setOnNodeConnectedCallback(lambda node: self._event("+", node))
         self.wire.setOnNodeDisconnectedCallback(lambda node: self._event("-", node))

@@ -122,8 +122,10 @@ class Gate:
         self.verifiers = {TOKEN.id: TOKEN.verifier}
         self.served = []
         self.wire = self.host.wire
-        self.wire.verifier_of = self.verifiers.get
-        self.wire.on_process = self._serve
+        self.programs = self.host.programs
+        self.programs.verifier_of = self.verifiers.get
+        self.programs.on_process = self._serve
+        self.programs.most_processes = lambda: 1024
         self.dialed = []
 
     def _serve(self, connection):
@@ -156,7 +158,7 @@ def gate(certificates, caplog):
 def test_a_node_that_lags_waits_for_the_token(gate):
     """The handshake goes on as soon as the node has applied the token's creation."""
     gate.verifiers.clear()
-    gate.wire.token_gate.fresh_as_of = lambda: -inf
+    gate.programs.fresh_as_of = lambda: -inf
     connection = gate.dial()
     gate.net.run(lambda: gate.wire.token_gate.waiting)
     gate.verifiers[TOKEN.id] = TOKEN.verifier
@@ -167,11 +169,11 @@ def test_a_node_that_lags_waits_for_the_token(gate):
 def test_only_a_current_node_says_that_a_token_is_unknown(gate):
     """One that was current only before the `Hello` arrived tells the caller to try again."""
     gate.verifiers.clear()
-    gate.wire.token_gate.fresh_as_of = lambda before=gate.net.now - 0.01: before
+    gate.programs.fresh_as_of = lambda before=gate.net.now - 0.01: before
     with pytest.raises(ReplidictError, match="behind its cluster") as raised:
         gate.connect()
     assert not isinstance(raised.value, AccessDenied)
-    gate.wire.token_gate.fresh_as_of = lambda: gate.net.now - 0.2
+    gate.programs.fresh_as_of = lambda: gate.net.now - 0.2
     with pytest.raises(AccessDenied, match="wrong, was revoked or has expired"):
         gate.connect()
     assert not gate.wire.token_gate.waiting
@@ -179,7 +181,7 @@ def test_only_a_current_node_says_that_a_token_is_unknown(gate):
 
 def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
     """Otherwise its connection would miss the moment at which the node disconnects the token's programs."""
-    gate.wire.verifier_of = lambda token_id: gate.verifiers.pop(token_id, None)
+    gate.programs.verifier_of = lambda token_id: gate.verifiers.pop(token_id, None)
     connection = gate.dial()
     gate.net.run(lambda: connection.dead)
     assert gate.served == []
@@ -188,7 +190,7 @@ def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
 def test_a_token_leaves_places_for_others(gate, certificates):
     """Each token gets half of the places that remain, and some are kept for the secret. A place that is freed can be
     used again."""
-    gate.wire.token_gate.places = 8
+    gate.programs.most_processes = lambda: 8
     taken = []
     for expected in (4, 2, 1, 0):
         token = parse_token(new_token())
@@ -284,11 +286,12 @@ def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
     with ReplicatedDict(tmp_path / "d", address=address) as node:
         token = parse_token(node.create_token("late", read=[""]))
         wire = wire_of(node)
-        verifier_of = wire.verifier_of
+        programs = wire._programs
+        verifier_of = programs.verifier_of
         answers = [None] * 3
-        wire.token_gate.fresh_as_of = lambda: -inf
+        programs.fresh_as_of = lambda: -inf
         wire.token_gate._patience = 0.0
-        wire.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
+        programs.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
         Client(address, security=holding(token), timeout=60).close()
         assert not answers
 
