@@ -83,9 +83,9 @@ PURE = {"autopilot_state", "errors", "runtime.gil", "runtime.long_work", "versio
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {
-    "__future__", "abc", "array", "bisect", "builtins", "collections", "dataclasses", "datetime", "decimal", "enum",
-    "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re", "struct",
-    "sys", "traceback", "typing", "typing_extensions", "uuid", "zlib", "zoneinfo", "sortedcontainers",
+    "__future__", "abc", "array", "bisect", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal",
+    "enum", "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re",
+    "struct", "sys", "traceback", "typing", "typing_extensions", "uuid", "zlib", "zoneinfo", "sortedcontainers",
 }  # fmt: skip
 """... and from the standard library and other packages."""
 

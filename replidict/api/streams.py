@@ -12,6 +12,7 @@ from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader, wait_for_node
 from replidict.copy.calls import Prepared
 from replidict.copy.effects import Answer
+from replidict.copy.key_ranges import count_entries
 from replidict.copy.queries import CountEntries, ReadEntries
 from replidict.copy.reads import QueryRead
 from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
@@ -314,7 +315,8 @@ class BaseStream(Unpicklable, Generic[V]):
     def __len__(self) -> int:
         """Return the number of entries in this node's copy of the stream."""
         if self._is_copied():
-            return len(self._copied(0, None))
+            self._core.copy.await_copy()
+            return count_entries(self._core.copy.machine, self._prefix)
         return self._core.keyspace.ask(CountEntries(self._prefix)).count
 
     def _is_copied(self) -> bool:

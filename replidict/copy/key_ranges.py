@@ -16,11 +16,17 @@ Rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import chain, islice
 from threading import get_ident
 from typing import Any, TypeAlias, TypeVar
 
-from replidict.machine.key_index import KeyIndex
+from typing_extensions import override
+
+from replidict.machine.key_index import Ends, KeyIndex
+from replidict.machine.key_map import FrozenPairs, FrozenView
+from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.runtime.fork_hooks import in_forked_child
@@ -144,6 +150,87 @@ def pairs_in_order(
 def count_keys(machine: StateMachine, prefix: str) -> int:
     """Return the number of str keys that begin with `prefix`."""
     return _at_rest(machine, prefix, lambda index, _: index.count(prefix))[1]
+
+
+def count_entries(machine: StateMachine, prefix: str) -> int:
+    """Return the number of entries in the stream with this prefix."""
+    return _at_rest(machine, prefix, lambda index, _: index.count_entries(prefix))[1]
+
+
+def items_under(machine: StateMachine, prefix: str) -> Mapping[Hashable, Item]:
+    """Return the items whose keys begin with `prefix`, in insertion order and without the prefix."""
+
+    def read(index: KeyIndex, find: Find) -> Mapping[Hashable, Item] | None:
+        is_temporary = index is not machine.key_index
+        ends = None if is_temporary else index.ends(prefix, machine.items)
+        if ends is not None and (view := machine.frozen_view(if_small=True)) is not None:
+            return FrozenPart(view, prefix, ends)
+        keys = index.texts(prefix, None, None)
+        return None if keys is None else _look_up(prefix, keys, find)
+
+    return _at_rest(machine, prefix, read)[1]
+
+
+def _look_up(prefix: str, keys: Iterable[str], find: Find) -> dict[Hashable, Item]:
+    """Return those of the keys that exist, in insertion order and without the prefix."""
+    return in_insertion_order((key[len(prefix) :], item) for key in keys if (item := find(key)) is not None)
+
+
+def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
+    """Return the pairs as a dict, in insertion order."""
+    return dict(sorted(pairs, key=lambda pair: pair[1].position))
+
+
+class FrozenPart(Mapping[Hashable, Item]):
+    """A large sub-dict as it was at one moment. Its first and its last key are at hand, so that a program can take the
+    items one by one. The others are listed when they are needed."""
+
+    def __init__(self, view: FrozenView, prefix: str, ends: Ends) -> None:
+        self._view = view
+        self._prefix = prefix
+        self._ends = ends
+
+    @cached_property
+    def _listed(self) -> dict[Hashable, Item]:
+        # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
+        remaining = self._ends.order.keys.copy()
+        changed = [self._prefix + key for key in self.changed_keys()]
+        return _look_up(self._prefix, chain(remaining, changed), self._view.get)
+
+    def changed_keys(self) -> list[str]:
+        """Return the keys that have changed since that moment."""
+        changed = KeyRange(self._prefix).among(self._view.changed_keys())
+        return [key[len(self._prefix) :] for key in changed]
+
+    def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
+        """Yield all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
+        key = self._ends.last if backwards else self._ends.first
+        item = self._view.get(key)  # None if the key has expired
+        if item is not None:
+            yield key[len(self._prefix) :], item
+        pairs = self._listed.items()
+        yield from islice(reversed(pairs) if backwards else pairs, int(item is not None), None)
+
+    @override
+    def __getitem__(self, key: Hashable) -> Item:
+        if not isinstance(key, str):
+            raise KeyError(key)
+        return self._view[self._prefix + key]
+
+    @override
+    def __len__(self) -> int:
+        return len(self._listed)
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return (key for key, _ in self.pairs())
+
+    def __reversed__(self) -> Iterator[Hashable]:
+        return (key for key, _ in self.pairs(backwards=True))
+
+    @override
+    def items(self) -> FrozenPairs:
+        return FrozenPairs(self)
 
 
 def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:

@@ -22,7 +22,9 @@ from typing import TypeVar
 import msgspec
 
 from replidict.copy.effects import Answer, Row
+from replidict.copy.key_ranges import count_keys, pairs_in_order
 from replidict.copy.queries import SumUsage, pack_text, unpack_text
+from replidict.machine.key_index import INDEX_COST
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import JOB_BYTES
 from replidict.machine.state_machine import StateMachine
@@ -34,6 +36,9 @@ Element = TypeVar("Element")
 TURN = 0.0003
 """After how many seconds other threads get the GIL, which a write needs many times. A fixed number of keys would take
 longer on a slow machine, where the leader would then count as busy, and hand over."""
+
+LISTED_MAX = 10_000
+"""The most keys that are found through the index, which holds the GIL meanwhile."""
 
 KEYS_PER_BUCKET = 500
 GROUPS_PER_BLOCK = 16
@@ -55,9 +60,10 @@ _decode_lines = msgspec.json.Decoder(_Group).decode_lines
 
 def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
     """Answer the query. With `only`, count just the keys with these prefixes, which must be under the query's."""
-    items = machine.copy()
+    under = unpack_text(query.prefix)
+    items = _items_to_count(machine, under)
     buckets = [bytearray() for _ in range(len(items) // KEYS_PER_BUCKET + 1)]
-    for group in _count(machine, items, unpack_text(query.prefix), only):
+    for group in _count(machine, items, under, only):
         buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
     del items  # until now, each write has had to keep the old value
     runs = []
@@ -67,6 +73,13 @@ def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | No
     groups = _sharing_gil(islice(heapq.merge(*runs), query.limit))
     parts = in_parts(groups, lambda _: 1, GROUPS_PER_ROW)
     return Answer(rows=[Row(b"", msgspec.msgpack.encode(part), 0, 0) for part in parts])
+
+
+def _items_to_count(machine: StateMachine, under: str) -> Mapping[Hashable, Item]:
+    """Return the items with a prefix if they are a small part of the dict, and otherwise all items."""
+    if under and count_keys(machine, under) <= min(len(machine.items) // INDEX_COST, LISTED_MAX):
+        return dict(pairs_in_order(machine, under, None, None)[1])
+    return machine.copy()
 
 
 def groups_in(answer: Answer) -> Iterator[tuple[str, int, int]]:

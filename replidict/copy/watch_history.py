@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from array import array
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from math import inf
 from operator import attrgetter
@@ -210,12 +212,76 @@ MIRRORED_ENTRIES = 1_000
 MIRRORED_BYTES = 500_000
 """The limits of `MirroredChanges`. A transaction that falls further behind compares all its reads once."""
 
+FEW_CHANGES = 100
+"""A piece with at most this many changes is searched without a `ChangeIndex`."""
+
+FEW_WATCHERS = 8
+"""While there are at most this many watchers, searching a piece for each is quicker than sorting it."""
+
+BLOCK = 2_000
+"""How many changes of a piece are sorted in one call."""
+
+
+class ChangeIndex:
+    """The changes of a large piece, sorted by key, so that each of many watchers finds its own without reading all.
+
+    The first reader sorts them. Any thread may use this: at worst, two of them sort the same block.
+    """
+
+    def __init__(self, changes: Sequence[KeyChange]) -> None:
+        self._changes = changes
+        self._blocks: dict[int, array[int]] = {}  # the sorted offsets of each block, by its first offset
+
+    def sort_next_block(self) -> bool:
+        """Sort another block. Returns False if all were sorted already."""
+        start = BLOCK * len(self._blocks)
+        if start >= len(self._changes):
+            return False
+        offsets = range(start, min(start + BLOCK, len(self._changes)))
+        self._blocks[start] = array("I", sorted(offsets, key=self._rank_at))
+        return True
+
+    def offsets(self, interest: Interest) -> Sequence[int]:
+        """Return where the piece has changes to the key or under the prefix of an interest, in order."""
+        if interest.key is not None:
+            [place] = interest.key
+            wanted = _rank(place)
+            rank_at = self._rank_at
+        elif interest.prefix:
+            wanted = _rank(interest.prefix)
+            rank_at = partial(self._rank_at, length=len(interest.prefix))
+        else:
+            return range(len(self._changes))
+        while self.sort_next_block():
+            pass
+        found: list[int] = []
+        for block in [*self._blocks.values()]:
+            found += block[bisect_left(block, wanted, key=rank_at) : bisect_right(block, wanted, key=rank_at)]
+        return sorted(found)
+
+    def _rank_at(self, offset: int, length: int | None = None) -> Rank:
+        """Return the rank of a change's key. With `length`, a str key is cut to that many characters."""
+        place = place_of(self._changes[offset])
+        return _rank(place[:length] if type(place) is str else place)
+
+
+Rank: TypeAlias = tuple[bool, Any]
+
+
+def _rank(place: Hashable) -> Rank:
+    """Return something by which the places of keys of any type can be sorted."""
+    if type(place) is str:
+        return True, place
+    is_storable = type(place) is tuple and type(place[0]) is bytes
+    return False, place if is_storable else ()
+
 
 class _Piece(msgspec.Struct, gc=False):
     """Changes that were applied together, and their size in memory."""
 
     changes: Sequence[KeyChange]
     bytes: int
+    index: ChangeIndex | None = None
 
 
 class History:
@@ -254,6 +320,15 @@ class History:
         below `end`."""
         piece = self._pieces.get(number)
         return () if piece is None else piece.changes
+
+    def index_of(self, number: int) -> ChangeIndex | None:
+        """Return the index of the piece with this number, or None if it needs none or was dropped."""
+        piece = self._pieces.get(number)
+        if piece is None or len(piece.changes) <= FEW_CHANGES or len(self.waiters.opened) <= FEW_WATCHERS:
+            return None
+        if piece.index is None:
+            piece.index = ChangeIndex(piece.changes)
+        return piece.index
 
     def find(self, revision: int) -> int:
         """Return the number of the first piece with changes after `revision`."""
@@ -449,6 +524,7 @@ class Cursor:
         self.history = history
         self._process = process_id()
         self._armed = False
+        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the number of a large piece, and `_offsets_in` it
         self._next: tuple[int, int] | None = (history.find(after), 0)
         """The piece and the item where the search continues, or None while the cursor is armed."""
         if after < history.oldest:
@@ -506,22 +582,15 @@ class Cursor:
     def _find_next(self, past: int, number: int, at: int) -> Found | None:
         """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
         history = self.history
-        covers = self.interest.covers
         while True:
             end = history.end
             while number < end:
                 piece = history.piece(number)
                 if not piece and past < history.oldest:
                     raise self._lost()
-                for start in range(at, len(piece)):
-                    revision = piece[start].revision
-                    if revision > past and covers(place_of(piece[start])):
-                        stop = start + 1
-                        while stop < len(piece) and piece[stop].revision == revision:
-                            stop += 1
-                        changes = [change for change in piece[start:stop] if covers(place_of(change))]
-                        return Found(revision, changes, number, start, stop)
-                number = number + 1
+                if at < len(piece) and (found := self._find_in(piece, number, at, past)) is not None:
+                    return found
+                number += 1
                 at = 0
             if self.first is not None:  # it was woken for changes that it has already read
                 self._armed = False
@@ -530,6 +599,27 @@ class Cursor:
                 return None
             history.waiters.arm(self)  # rule 3: now look again
             self._armed = True
+
+    def _find_in(self, piece: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
+        """Find the first relevant changes after revision `past` in one piece, from the offset `at` on."""
+        covers = self.interest.covers
+        offsets = range(len(piece)) if len(piece) <= FEW_CHANGES else self._offsets_in(piece, number)
+        for first in range(bisect_left(offsets, at), len(offsets)):
+            start = offsets[first]
+            revision = piece[start].revision
+            if revision > past and covers(place_of(piece[start])):
+                stop = bisect_right(piece, revision, start, key=attrgetter("revision"))
+                candidates = map(piece.__getitem__, offsets[first : bisect_left(offsets, stop)])
+                changes = [change for change in candidates if covers(place_of(change))]
+                return Found(revision, changes, number, start, stop)
+        return None
+
+    def _offsets_in(self, piece: Sequence[KeyChange], number: int) -> Sequence[int]:
+        """Return where a large piece may have relevant changes. The answer is kept for the piece's next revisions."""
+        if self._offsets[0] != number:
+            index = self.history.index_of(number)
+            self._offsets = (number, range(len(piece)) if index is None else index.offsets(self.interest))
+        return self._offsets[1]
 
     def _lost(self) -> HistoryLost:
         return self.history.lost(self.revision)

@@ -14,12 +14,13 @@ import datetime as dt
 import numbers
 import sys
 from collections.abc import Hashable, Iterable
-from decimal import Decimal
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from typing import Any, Final
 from uuid import UUID
 
 from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
+from typing_extensions import override
 
 from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode_key, encode_large, why_no_key
@@ -81,7 +82,7 @@ def canonical_key(key: bytes) -> Hashable:
     try:
         found = _flat(key)
     except (_Nested, RecursionError, *MALFORMED):
-        return (_comparable(key, True),)
+        return (_Comparables(key=True).bytes_of(key),)
     kind = type(found)
     # If `_flat` returns a tuple, that tuple is already the canonical key.
     if kind is str or kind is tuple or found is None:
@@ -90,7 +91,7 @@ def canonical_key(key: bytes) -> Hashable:
         return (_pack(found),)
     if kind is float and found == found:
         return (_number(found),)
-    return (_comparable(key, True),)
+    return (_Comparables(key=True).bytes_of(key),)
 
 
 def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
@@ -191,28 +192,70 @@ def equal(left: bytes, right: bytes, /) -> bool:
             raise
         except Exception:  # noqa: BLE001 -- this is only a fast path: on any error, fall back to the code below
             pass
+    maker = _Comparables(key=False)
     try:
-        return _comparable(left, False) == _comparable(right, False)
+        return maker.bytes_of(left) == maker.bytes_of(right)
     except _EqualsNothing:
         return False
 
 
-def _timeless(code: int, data: memoryview) -> Any:
-    return build_leaf(code, data) if code not in (8, 10) else _no_extension(code, data)
+def _quick_leaf(code: int, data: memoryview) -> Any:
+    """Refuse times, and huge ints, which `==` takes quadratic time to compare with a `Decimal`."""
+    if code in (8, 10) or (code == 1 and len(data) > HUGE_DIGITS):
+        raise _Nested
+    return build_leaf(code, data)
 
 
-_quick: Final = unpacker(_timeless, _no_extension)
+_quick: Final = unpacker(_quick_leaf, _no_extension)
 
 
 class _EqualsNothing(Exception):
     """The value contains NaN or a `ZoneInfo`."""
 
 
-def _comparable(data: bytes, key: bool) -> bytes:
-    try:
-        return fold(data, _Comparables(key), MAX_DEPTH if key else None)  # type: ignore[no-any-return]
-    except NotEncoded as error:
-        raise Malformed("these bytes are not a key" if key else "these bytes are not a value") from error
+HUGE_DIGITS: Final = 2000
+"""A number is huge if it has more digits than this. No float has so many."""
+
+_HUGE: Final = 10**HUGE_DIGITS
+_EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+
+
+def _is_huge(value: object) -> bool:
+    """Whether a value is a huge number. The answer is the same for equal numbers of any type."""
+    if type(value) is int:
+        return abs(value) >= _HUGE
+    if type(value) is not Decimal or not value.is_finite() or not value:
+        return False
+    digits = bytes(value.as_tuple().digits).rstrip(b"\0")
+    return value.adjusted() >= HUGE_DIGITS or len(digits) > HUGE_DIGITS
+
+
+def _as_decimal(number: int | Decimal) -> Decimal:
+    """Like `Decimal(number)`, which takes quadratic time. This converts the two halves of the bits on their own."""
+    if isinstance(number, Decimal) or abs(number) < _HUGE:
+        return Decimal(number)
+    half = number.bit_length() // 2
+    high = _EXACT.multiply(_as_decimal(number >> half), _EXACT.power(2, half))
+    return _EXACT.add(high, _as_decimal(number & ((1 << half) - 1)))
+
+
+class _HugeNumber:
+    """A huge int or `Decimal` as a key of a dict. Unequal numbers nearly always differ in their hashes, which take
+    linear time."""
+
+    def __init__(self, value: int | Decimal) -> None:
+        self._value = value
+
+    @override
+    def __hash__(self) -> int:
+        return hash(self._value)
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        assert isinstance(other, _HugeNumber)
+        if type(self._value) is type(other._value):
+            return self._value == other._value
+        return _as_decimal(self._value) == _as_decimal(other._value)
 
 
 class _Comparables:
@@ -220,10 +263,21 @@ class _Comparables:
 
     Each part of a value becomes either a MessagePack scalar, or bytes that start with a byte that no scalar starts
     with. Each part is also self-delimiting. So different values never have the same bytes.
+
+    Huge numbers in values are numbered in the order in which they occur, so only the results of one `_Comparables` can
+    be compared. That doesn't apply to keys.
     """
 
-    def __init__(self, key: bool) -> None:
+    def __init__(self, *, key: bool) -> None:
         self._key = key
+        self._huge: dict[_HugeNumber, int] = {}
+
+    def bytes_of(self, data: bytes) -> bytes:
+        """Convert an encoded key or value. Raises `Malformed` if it is none."""
+        try:
+            return fold(data, self, MAX_DEPTH if self._key else None)  # type: ignore[no-any-return]
+        except NotEncoded as error:
+            raise Malformed(f"these bytes are not a {'key' if self._key else 'value'}") from error
 
     def leaf(self, data: bytes, /) -> bytes:
         value = read_scalar(data)
@@ -241,6 +295,8 @@ class _Comparables:
         value = read_leaf(code, data)
         if self._key and why_no_key(value, type(value)) is not None:
             raise NotEncoded("a part of no key")
+        if not self._key and _is_huge(value):
+            return b"\xc1H" + _pack(self._huge.setdefault(_HugeNumber(value), len(self._huge)))
         return _scalar(value, self._key)
 
     def container(self, code: int, parts: list[Any], /) -> bytes:

@@ -8,6 +8,8 @@ Rules:
    after the map has changed. So the copy and the queue together have every key.
 3. A node that has no readers needs the index too, if transactions depend on ranges of keys. The thread that changes the
    map then builds the index itself, a few keys for each such transaction (see `KeyIndex.advance`).
+4. For a large sub-dict or stream that has been read, the index also keeps what the next read needs: its insertion
+   order, or its number of entries.
 """
 
 from __future__ import annotations
@@ -17,15 +19,16 @@ import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from sortedcontainers import SortedList
 
 from replidict.machine.key_range import KeyRange, prefix_end, range_after
 from replidict.machine.outcomes import Item
+from replidict.machine.queues import DIGITS, is_numbered, key_of, number_in
 from replidict.runtime.gil import yield_gil
 
-Ordered = TypeVar("Ordered", str, bytes)
+Ordered = TypeVar("Ordered", str, bytes, tuple[int, str])
 Read = TypeVar("Read")
 
 SORT_AT_ONCE = 512
@@ -40,6 +43,57 @@ INDEX_COST = 20
 """Finding one key through the index takes about as long as checking this many keys in a scan of the whole map."""
 ADVANCE_AT_ONCE = 10_000
 """How many keys the thread that changes the map sorts into the index for one transaction, at most."""
+MANY_KEYS = 200
+"""Up to this many keys under a prefix are listed for each read. For more, rule 4 applies."""
+ORDERS_MAX = 32
+"""For how many prefixes the index keeps an `InsertionOrder`."""
+
+
+class InsertionOrder:
+    """The keys under one prefix, in insertion order. A removed key stays until it is the first or the last."""
+
+    def __init__(self, keys: list[str]) -> None:
+        self.keys: deque[str] = deque()
+        self._positions: deque[int] = deque()
+        self.added = keys
+        """The keys that have been added or moved since the last update."""
+        self._most = 2 * len(keys)
+
+    @property
+    def is_bloated(self) -> bool:
+        """Whether so many keys have been added that it is time to begin anew, without the removed ones."""
+        return len(self.keys) + len(self.added) > self._most
+
+    def update(self, items: Mapping[Hashable, Item]) -> None:
+        """Put the added keys in their places, and drop the removed ones from both ends."""
+        found = ((item.position, key) for key in self.added if (item := items.get(key)) is not None)
+        for position, key in _in_order(found):
+            self._insert(position, key)
+        self.added = []
+        for end in (0, -1):
+            while self.keys and not self._is_current(end, items):
+                del self.keys[end]
+                del self._positions[end]
+
+    def _insert(self, position: int, key: str) -> None:
+        at = len(self.keys)
+        while at and self._positions[at - 1] > position:  # rare: the map had changed further than the index
+            at -= 1
+        if not at or self._positions[at - 1] != position:
+            self._positions.insert(at, position)
+            self.keys.insert(at, key)
+
+    def _is_current(self, at: int, items: Mapping[Hashable, Item]) -> bool:
+        item = items.get(self.keys[at])
+        return item is not None and item.position == self._positions[at]
+
+
+class Ends(NamedTuple):
+    """The oldest and the newest key of an `InsertionOrder`, at one moment."""
+
+    first: str
+    last: str
+    order: InsertionOrder
 
 
 class KeyIndex:
@@ -53,6 +107,8 @@ class KeyIndex:
         self._texts: SortedList[str] = SortedList()
         self._others: SortedList[bytes] = SortedList()
         self._containing: dict[str, set[str]] = {}
+        self._orders: dict[str, InsertionOrder] = {}
+        self._entry_counts: dict[str, int] = {}
         self.filled = False
 
     def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
@@ -103,11 +159,45 @@ class KeyIndex:
 
     def count(self, prefix: str) -> int | None:
         """Return how many str keys begin with `prefix`, or None if another reader does not finish in time."""
+        return self._read(lambda: self._count(prefix))
+
+    def _count(self, prefix: str) -> int:
         behind = prefix_end(prefix)
+        stop = len(self._texts) if behind is None else self._texts.bisect_left(behind)
+        return stop - self._texts.bisect_left(prefix)
+
+    def _under(self, prefix: str) -> Iterator[str]:
+        return self._texts.irange(prefix, prefix_end(prefix), (True, False))
+
+    def count_entries(self, prefix: str) -> int | None:
+        """Return how many entries a stream has, or None if another reader does not finish in time."""
 
         def read() -> int:
-            texts = self._texts
-            return (len(texts) if behind is None else texts.bisect_left(behind)) - texts.bisect_left(prefix)
+            if prefix in self._entry_counts:
+                return self._entry_counts[prefix]
+            numbered = self._texts.irange(key_of(prefix, 1), f"{prefix}1", (True, False))
+            count = sum(number_in(prefix, key) is not None for key in numbered)
+            if count > MANY_KEYS:
+                self._entry_counts[prefix] = count
+            return count
+
+        return self._read(read)
+
+    def ends(self, prefix: str, items: Mapping[Hashable, Item]) -> Ends | None:
+        """Return the oldest and the newest key with this prefix in the map `items`. Returns None if there are few such
+        keys, or if another reader does not finish in time."""
+
+        def read() -> Ends | None:
+            order = self._orders.pop(prefix, None)
+            if self._count(prefix) <= MANY_KEYS:
+                return None
+            if order is None:
+                order = InsertionOrder(list(self._under(prefix)))
+            order.update(items)
+            self._orders[prefix] = order
+            if len(self._orders) > ORDERS_MAX:
+                del self._orders[next(iter(self._orders))]
+            return Ends(order.keys[0], order.keys[-1], order) if order.keys else None
 
         return self._read(read)
 
@@ -143,16 +233,40 @@ class KeyIndex:
     def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
         keys: SortedList[Any] = self._texts if type(key) is str else self._others
         sorted_as = key if type(key) is str else encoded
+        count_before = len(keys)
         if not present:
             keys.discard(sorted_as)
         elif sorted_as not in keys:
             keys.add(sorted_as)
-        if self._containing and type(key) is str:
-            for text, found in self._containing.items():
-                if not present:
-                    found.discard(key)
-                elif text in key:
-                    found.add(key)
+        if type(key) is not str:
+            return
+        if self._containing:
+            self._update_containing(key, present)
+        if self._entry_counts:
+            self._update_entry_count(key, len(keys) - count_before)
+        if self._orders and present:
+            self._add_to_orders(key)
+
+    def _update_containing(self, key: str, present: bool) -> None:
+        for text, found in self._containing.items():
+            if not present:
+                found.discard(key)
+            elif text in key:
+                found.add(key)
+
+    def _update_entry_count(self, key: str, added: int) -> None:
+        prefix = key[:-DIGITS]
+        if prefix in self._entry_counts and is_numbered(key):
+            self._entry_counts[prefix] += added
+            if self._entry_counts[prefix] <= MANY_KEYS:
+                del self._entry_counts[prefix]
+
+    def _add_to_orders(self, key: str) -> None:
+        for prefix in [*filter(key.startswith, self._orders)]:
+            order = self._orders[prefix]
+            order.added.append(key)
+            if order.is_bloated:
+                del self._orders[prefix]
 
 
 def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, M
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias
 
 from typing_extensions import override
 
@@ -43,7 +43,7 @@ from replidict.machine.outcomes import (
     compact_key,
     compact_keys,
 )
-from replidict.machine.size.quotas import QuotaTable
+from replidict.machine.size.quotas import QuotaTable, key_in
 from replidict.machine.size.weights import weights_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 from replidict.runtime.long_work import free, paced
@@ -75,6 +75,10 @@ class FrozenView(Mapping[Hashable, "Item"]):
             self.keep(where, None, False)
             self._count -= 1
 
+    def changed_keys(self) -> list[Hashable]:
+        """Return the canonical keys that have changed since the view began."""
+        return list(self._before)
+
     def _find(self, where: Hashable) -> Item | None:
         # Read `_items` before `_before`: when a key changes, its old item is saved in `_before` first.
         item = self._items.get(where)
@@ -99,8 +103,8 @@ class FrozenView(Mapping[Hashable, "Item"]):
         return map(itemgetter(0), self.pairs(backwards=True))
 
     @override
-    def items(self) -> _Pairs:
-        return _Pairs(self)
+    def items(self) -> FrozenPairs:
+        return FrozenPairs(self)
 
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
         """Return all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
@@ -158,10 +162,14 @@ class FrozenView(Mapping[Hashable, "Item"]):
                 del keys[-PART:]
 
 
-class _Pairs(ItemsView[Hashable, "Item"]):
-    """The items view of a `FrozenView`. Unlike a plain `ItemsView`, it does not have to look up each key."""
+class _HasPairs(Protocol):
+    def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]: ...
 
-    _mapping: FrozenView
+
+class FrozenPairs(ItemsView[Hashable, "Item"]):
+    """The items view of a `FrozenView` or a part of it. Unlike a plain `ItemsView`, it does not look up each key."""
+
+    _mapping: _HasPairs
 
     @override
     def __iter__(self) -> Iterator[tuple[Hashable, Item]]:
@@ -389,7 +397,7 @@ class KeyMap:
 
     def copy(self) -> Mapping[Hashable, Item]:
         """Return a consistent snapshot of all items, in insertion order."""
-        while (view := self._frozen_view()) is None:
+        while (view := self.frozen_view()) is None:
             if (copied := self._copy()) is not None:
                 return copied
         return view
@@ -397,18 +405,19 @@ class KeyMap:
     def pairs(self) -> ItemsView[Hashable, Item]:
         """Return all items in order. Only the thread that changes the map may call this, and only between changes.
         Like `items`, the result may contain canonical keys instead of the actual ones (see `equality`)."""
-        return (self._frozen_view(hide=False) or self.items.copy()).items()
+        return (self.frozen_view(hide=False) or self.items.copy()).items()
 
-    def _frozen_view(self, *, hide: bool = True) -> FrozenView | None:
-        """Return a `FrozenView` (rule 3), or None if the map is small or every attempt found a change in progress.
+    def frozen_view(self, *, hide: bool = True, if_small: bool = False) -> FrozenView | None:
+        """Return a `FrozenView` (rule 3), or None if every attempt found a change in progress.
 
-        With `hide`, the `FrozenView` leaves out the keys that are hidden from readers.
+        With `hide`, the `FrozenView` leaves out the keys that are hidden from readers. A small map is quicker to copy,
+        so it gets a view only with `if_small`.
         """
         for _ in range(TRIES):
             items = self.items
             views = self._views
             settled = self.settled
-            if len(items) <= COPY_AT_ONCE:
+            if len(items) <= COPY_AT_ONCE and not if_small:
                 return None
             readable = self.readable
             if type(readable) is StandIn:
@@ -449,7 +458,7 @@ class KeyMap:
         while True:
             moves = self._moves
             readable = self.readable
-            if type(readable) is Overlay and (view := self._frozen_view()) is not None:
+            if type(readable) is Overlay and (view := self.frozen_view()) is not None:
                 return len(view)  # an `Overlay` copies the map to count its keys (rule 3)
             count = len(readable)
             if self._moves == moves and self.readable is readable:
@@ -680,8 +689,11 @@ class KeyMap:
     def keys_under(self, prefix: str) -> list[str]:
         """Return the str keys with this prefix, in insertion order."""
         keys = KeyRange(prefix)
-        few = self.few_in(keys)
-        return keys.among(paced(self.items)) if few is None else few
+        self.key_runs.advance(self.next_position)
+        few = self.key_runs.within(keys, len(self.items) // INDEX_COST, self.next_position)
+        if few is None:
+            return keys.among(paced(self.items))
+        return keys.among(map(key_in, sorted(few, key=attrgetter("position"))))
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
@@ -744,7 +756,7 @@ class KeyMap:
             present = self.items.get(key)
             _put_in(self.items, key, item)
             changed = item or present
-            if changed is not None and (item is None or present is None):
+            if changed is not None and (item is None or present is None or item.position != present.position):
                 self._note([(key, changed.key, item is not None)])
         self.readable = at_rest
 

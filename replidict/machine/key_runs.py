@@ -1,7 +1,7 @@
-"""`KeyRuns` finds the few keys under a prefix in a large map, without a scan. A node needs that for partial copies.
+"""`KeyRuns` finds the few keys under a prefix in a large map, without a scan.
 
 A `KeyIndex` could do the same, but it costs twenty times as much for each new key, so it is built only on demand. Every
-node can afford to keep its keys in sorted runs, and is then ready for its first partial copy.
+node can afford to keep its keys in sorted runs, and is then ready to clear a prefix, or to send it to a partial copy.
 
 Rules:
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
 from typing import Any
 
 from replidict.copy import queries as q
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
-from replidict.copy.key_ranges import count_keys, pairs_in_order
+from replidict.copy.key_ranges import count_entries, count_keys, items_under, pairs_in_order
 from replidict.copy.locks import holders_in
 from replidict.copy.usage import sum_usage
 from replidict.copy.waiting import Steps, Waiter
@@ -107,8 +106,8 @@ def _last(copy: DictCopy, query: q.Last) -> Answer:
 def last_item(machine: StateMachine, prefix: str) -> Item | None:
     """Return the item that was inserted last, among those with a prefix or, if that is empty, among all."""
     if prefix:
-        items = (item for _, item in pairs_in_order(machine, prefix, None, None)[1])
-        return max(items, key=attrgetter("position"), default=None)
+        items: Any = items_under(machine, prefix)  # `Mapping` doesn't know that it can be reversed
+        return next((items[key] for key in reversed(items)), None)
     while True:
         try:
             held = machine.items
@@ -140,7 +139,7 @@ def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
 
 
 def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
-    return Answer(count=len(entries_of(copy, query.prefix)))
+    return Answer(count=count_entries(copy.machine, query.prefix))
 
 
 def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
@@ -165,7 +164,7 @@ def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
 
 def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
     table = copy.machine.quotas
-    found = table.accounts.values() if table else ()
+    found = [table.accounts[prefix] for prefix in sorted(table.accounts)] if table else []
     return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in found])
 
 

@@ -7,7 +7,7 @@ import heapq
 from typing import get_args
 
 from replidict.copy.dict_copy import DictCopy
-from replidict.copy.key_ranges import PAUSES, pairs_in_order
+from replidict.copy.key_ranges import PAUSES, count_entries, pairs_in_order
 from replidict.errors import ReplidictError, brief
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import JobRecord, JobState, OtherEntries, Series, key_of, number_in
@@ -59,7 +59,7 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
         index = machine.coordination.queues.indexes.get(prefix)
         if index is None:
             check_kind(copy, prefix, jobs=True)
-            return len(entries_of(copy, prefix)), 0, 0, 0
+            return count_entries(machine, prefix), 0, 0, 0
         counts = index.counts()
         if (counts == index.counts() and settled == machine.revision) or in_node_thread():
             break

@@ -18,6 +18,7 @@ from replidict.copy.effects import Answer
 from replidict.copy.key_ranges import (
     count_keys,
     find_together,
+    items_under,
     keys_containing,
     keys_in_order,
     pairs_in_order,
@@ -360,9 +361,9 @@ class SubMap:
     def __contains__(self, key: str) -> bool:
         return self.find(key) is not None
 
-    def copy(self) -> dict[Hashable, Item]:
+    def copy(self) -> Mapping[Hashable, Item]:
         """Return all pairs as they were at one moment, in insertion order."""
-        return in_insertion_order(_pairs_under(self._machine, self._prefix, "", None, None)[1])
+        return items_under(self._machine, self._prefix)
 
     def count(self) -> int:
         """The number of keys."""
@@ -386,11 +387,6 @@ def _to_str(key: object) -> str:
         return "decode it. shelve.Shelf always uses bytes, so give it the whole dict instead of a sub-dict"
     advice = "convert it, for instance with str(key)"
     return f"{advice}. With cachetools, {CACHETOOLS_KEY}" if isinstance(key, tuple) else advice
-
-
-def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
-    """Return the pairs as a dict, in insertion order."""
-    return dict(sorted(pairs, key=lambda pair: pair[1].position))
 
 
 BARE_PREFIXES_MAX = 100

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from operator import attrgetter
 from typing import Any, NoReturn
 
-from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
+from replidict.copy.key_ranges import TRIES, Result, in_insertion_order, with_deadline, within_a_step
 from replidict.copy.waiting import Steps, Waiter
 from replidict.copy.watch_history import History, place_of
 from replidict.machine.equality import canonical_key_of
@@ -26,7 +26,7 @@ from replidict.machine.key_map import Hiding
 from replidict.machine.key_range import KeyRange, range_after
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import summaries, summary
-from replidict.operations.keyspace import Keyspace, in_insertion_order
+from replidict.operations.keyspace import Keyspace
 
 FEW_KEYS = 32
 """Up to this many keys are compared faster than the history is searched (rule 2)."""

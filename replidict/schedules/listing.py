@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, TypeVar
 
+from replidict.copy.key_ranges import FrozenPart
 from replidict.copy.queries import CountJobs, pack_text
 from replidict.machine.outcomes import Item
 from replidict.operations.keyspace import Keyspace
@@ -63,9 +64,15 @@ class TypedListing:
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
         """Return all items, as `Keyspace.items` does."""
         items = self._keyspace.items(values=values)
-        found = {key: items[key] if items[key].value else self._keyspace.find(key) for key in _like_records(items)}
+        keys = self._like_records_in(items) if isinstance(items, FrozenPart) else _like_records(items)
+        found = {key: items[key] if items[key].value else self._keyspace.find(key) for key in keys}
         hidden = {key for key, item in found.items() if item is None or is_hidden(self._codec, key, item.value)}
         return _without(items, hidden)
+
+    def _like_records_in(self, part: FrozenPart) -> list[str]:
+        """Like `_like_records`, but without listing the part. A record that is gone now has changed since."""
+        candidates = [*self._keyspace.copied_keys_containing(FOLDER), *part.changed_keys()]
+        return [key for key in candidates if FOLDER in key and key in part]
 
     def count(self) -> int:
         """Return the number of keys."""

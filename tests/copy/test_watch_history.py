@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from replidict.copy import watch_history
 from replidict.copy.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest, place_of
 from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
@@ -363,3 +364,23 @@ def test_a_wake_up_in_the_middle_of_anything() -> None:
     world.batch([world.operation(("put", "k", 1))])
     assert closing.closed
     assert all(reader.read() for reader in others)
+
+
+@given(st.lists(st.lists(st.sampled_from([*KEYS, None]), min_size=1, max_size=6), max_size=4))
+def test_readers_of_an_indexed_piece_get_what_a_search_finds(updates: list[list[Hashable]]) -> None:
+    """The piece has several revisions and several blocks, and keys of all types."""
+
+    def read_by_all(few_changes: int) -> list[tuple[Interest, list[KeyChange]]]:
+        world = World(1000, 10**6, 1000)
+        cursors = [Cursor(world.history, interest, lambda: None, 0) for interest in INTERESTS]
+        read = []
+        with mock.patch.multiple(watch_history, FEW_CHANGES=few_changes, BLOCK=4):
+            world.batch([cmd.Update([(encode_key(key), encode(0)) for key in keys]) for keys in [["a"], *updates]])
+            assert (world.history.index_of(0) is not None) == (few_changes == 0)
+            for cursor in cursors:
+                while found := cursor.read():
+                    read.append((cursor.interest, list(found.changes)))
+                    cursor.passed(found)
+        return read
+
+    assert read_by_all(few_changes=0) == read_by_all(few_changes=1000)

@@ -9,6 +9,7 @@ import sys
 import threading
 from decimal import Decimal, FloatOperation, localcontext
 from functools import cache
+from itertools import product
 from typing import Any
 from unittest import mock
 from uuid import UUID, SafeUUID
@@ -19,6 +20,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from replidict.errors import EncodingError
+from replidict.machine import equality
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.decoding import MAX_DEPTH
 from replidict.machine.equality import canonical_key, canonical_key_of, equal, key_at
@@ -221,3 +223,26 @@ def test_small_stacks_are_enough() -> None:
         in_threads(use)
     finally:
         threading.stack_size(before)
+
+
+_BIG = 7**3000
+_HUGE_NUMBERS = [
+    _BIG, -_BIG, _BIG + sys.hash_info.modulus, Decimal(_BIG), Decimal(-_BIG),
+    Decimal((0, (*Decimal(_BIG).as_tuple().digits, 0), -1)),
+    10**2000, Decimal("1e2000"), 10**1999, Decimal("1e1999"), 10**5000, Decimal("10e4999"), Decimal("1e999999"),
+    Decimal("1." + "5" * 3000), Decimal("1.5" + "0" * 3000), Decimal("1.5"), 1.5,
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("wrap", [lambda x: x, lambda x: [1, {x: dt.datetime(2000, 1, 1)}], lambda x: {x, _BIG * 3}])
+def test_huge_numbers_are_equal_as_in_python(wrap) -> None:
+    """That includes unequal ones with the same hash."""
+    for left, right in product(_HUGE_NUMBERS, repeat=2):
+        assert equal(encode(wrap(left)), encode(wrap(right))) == (left == right)
+
+
+def test_a_huge_int_is_not_converted_to_be_compared_with_another_number(monkeypatch) -> None:
+    """Converting its digits takes quadratic time, on every member: minutes for these 3 MB."""
+    monkeypatch.delattr(equality, "_as_decimal")
+    for other in Decimal("1.5"), Decimal("1e7000000"):
+        assert not equal(encode(10 << 24_000_000), encode(other))

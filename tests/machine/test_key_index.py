@@ -12,13 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.copy import key_ranges
-from replidict.copy.key_ranges import keys_in_order, pairs_in_order, within_a_step
+from replidict.copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
 from replidict.machine import commands as cmd
-from replidict.machine import key_map, key_runs
+from replidict.machine import key_index, key_map, key_runs
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.key_range import KeyRange
 from replidict.machine.outcomes import Item
+from replidict.machine.queues import key_of, number_in
 from replidict.machine.state_machine import LoadedState, StateMachine
 from tests.support.clusters import Dict, wait_until
 from tests.support.internals import copy_of
@@ -316,3 +317,52 @@ def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest
         return node.machine.key_runs.within(KeyRange("flags/"), 10, node.machine.next_position)
 
     wait_until(lambda: node.call_and_wait(find) == [node.machine.items["flags/a"]], "the keys are sorted")
+
+
+_many_keys = st.sampled_from(["a1", "a2", "a3", "a4", "a5", "b", 1])
+_moves = st.one_of(
+    st.builds(put, _many_keys, st.integers(0, 3)),
+    st.builds(put, _many_keys, st.integers(0, 3)),
+    st.builds(cmd.Delete, _many_keys.map(encode_key)),
+    st.builds(lambda key: cmd.Transact([], [cmd.Delete(encode_key(key)), put(key, 1)]), _many_keys),
+    _operations,
+)
+
+
+@given(st.lists(st.lists(_moves, max_size=4), max_size=12))
+def test_a_large_sub_dict_is_read_in_insertion_order_as_it_was(rounds: list[list[cmd.Operation]]) -> None:
+    """Its ends are known without a listing. The rest is listed later, after keys were added, removed and moved."""
+    machine = holding(put("a3", 0), put("a1", 0), put("a5", 0))
+    snapshots = []
+    with mock.patch.object(key_index, "MANY_KEYS", 1):
+        for operations in [[], *rounds]:
+            for operation in operations:
+                do(machine, operation)
+            under = KeyRange("a").among(machine.items)
+            snapshots.append((items_under(machine, "a"), [(key[1:], machine.items[key]) for key in under]))
+    assert isinstance(snapshots[0][0], key_ranges.FrozenPart)
+    for snapshot, expected in snapshots:
+        assert list(snapshot.items()) == expected
+        assert list(reversed(snapshot.items())) == expected[::-1]
+        assert len(snapshot) == len(expected)
+
+
+@given(st.lists(st.tuples(st.booleans(), st.sampled_from([0, 1, 2, 3, 4, 10**15]), st.sampled_from(["", "", "x"]))))
+def test_the_entries_of_a_stream_are_counted_as_they_come_and_go(changes: list[tuple[bool, int, str]]) -> None:
+    """Keys that only resemble entries are not counted."""
+    machine = holding(put("s", 0))
+    with mock.patch.object(key_index, "MANY_KEYS", 1):
+        for is_stored, number, suffix in changes:
+            key = key_of("s", number) + suffix
+            do(machine, put(key, 0) if is_stored else cmd.Delete(encode_key(key)))
+            assert count_entries(machine, "s") == sum(number_in("s", key) is not None for key in machine.items)
+
+
+@given(st.lists(_moves, max_size=20))
+def test_the_few_keys_under_a_prefix_are_those_that_a_scan_finds(operations: list[cmd.Operation]) -> None:
+    """They come in the same order, too, because that is the order of the events of clearing them."""
+    machine = holding(*(put(f"other {number}", 0) for number in range(10)))
+    with mock.patch.object(key_runs, "RUN", 2), mock.patch.object(key_map, "INDEX_COST", 1):
+        for operation in operations:
+            do(machine, operation)
+            assert machine.keys_under("a") == KeyRange("a").among(machine.items)

@@ -255,7 +255,7 @@ def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
             with pytest.raises(ReplidictError, match="over 4,096 bytes"):
                 call(key)
         d.update(dict.fromkeys([bytes(5000), "x" * 5000, "\ud800" * 5000], 1))
-        monkeypatch.delattr(equality, "_comparable")
+        monkeypatch.delattr(equality, "_Comparables")
         encoded = encode_key(key)
         holder.connect(msg.Subscribe([msg.Watched(1, encoded, None, 0)], [(2, encoded)])).open_session()
         assert "over 4,096 bytes" in holder.write(cmd.Delete(encoded))[0]

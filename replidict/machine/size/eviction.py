@@ -47,27 +47,36 @@ class Evictor:
         accounts = accounts_in(rows)
         self._budget_index = -1
         self._keys.coordination.draining = {each.prefix for each in accounts if each.row.is_draining}
-        self._use(accounts, None, "")
+        self._count_all(accounts)
 
     def recount(self) -> None:
         """Count and sort all keys again, as a member that loads this state would. A new level may have other rules."""
         if table := self._keys.quotas:
-            self._use([Account(each.prefix, each.row) for each in table.accounts.values()], None, "")
+            self._count_all([Account(each.prefix, each.row) for each in table.accounts.values()])
 
-    def _use(self, accounts: Collection[Account], old: QuotaTable | None, prefix: str) -> None:
-        """Switch to these accounts. Only the keys with `prefix` may have had other accounts in the `old` table."""
+    def _count_all(self, accounts: Collection[Account]) -> None:
+        """Switch to these empty accounts, and count all keys towards them."""
         keys = self._keys
-        if not accounts:
+        self._use(QuotaTable(accounts, keys.coordination, keys.level), None, keys.items)
+
+    def _replace(self, prefix: str, account: Account | None) -> None:
+        """Give a prefix a new, empty account, or remove its account."""
+        keys = self._keys
+        old = keys.quotas or QuotaTable((), keys.coordination, keys.level)
+        table = old.replacing(prefix, account)
+        moved: Collection[Hashable] = keys.keys_under(prefix) if prefix and table.accounts else keys.items
+        if old.enclosing(prefix) and len(moved) > len(keys.items) // 8:  # moving a key takes longer than counting it
+            self._count_all([Account(each.prefix, each.row) for each in table.accounts.values()])
+        else:
+            self._use(table, keys.quotas, moved)
+
+    def _use(self, table: QuotaTable, old: QuotaTable | None, moved: Collection[Hashable]) -> None:
+        """Switch to a table. Only the `moved` keys may have had other accounts in the `old` one."""
+        keys = self._keys
+        if not table.accounts:
             keys.quotas = None
             keys.coordination.queues.on_resize = None
             return
-        moved: Collection[Hashable] = keys.keys_under(prefix) if prefix else keys.items
-        is_nested = any(prefix.startswith(each.prefix) and each.prefix != prefix for each in accounts)
-        if is_nested and len(moved) > len(keys.items) // 8:  # moving a key takes much longer than counting it
-            accounts = [Account(each.prefix, each.row) for each in accounts]
-            old = None
-            moved = keys.items
-        table = QuotaTable(accounts, keys.coordination, keys.level)
         table.take_over(old, moved, keys.items)
         keys.quotas = table
         keys.coordination.queues.on_resize = lambda job, added: table.resize_job(job, added, keys.items)
@@ -75,19 +84,18 @@ class Evictor:
     def set_quota(self, op: cmd.SetQuota) -> bool:
         """Apply `SetQuota`."""
         keys = self._keys
-        others = dict(keys.quotas.accounts) if keys.quotas else {}
-        old = others.pop(op.prefix, None)
+        old = keys.quotas.accounts.get(op.prefix) if keys.quotas else None
         if op.max_bytes is None:
             if old is None:
                 return False
             keys.coordination.draining.discard(op.prefix)
-            self._use(others.values(), keys.quotas, op.prefix)
+            self._replace(op.prefix, None)
         elif old is not None and old.row.evict == op.evict:
             old.row.max_bytes = op.max_bytes
         else:
             new = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, old.row.evicted if old else 0))
             keys.coordination.draining.discard(op.prefix)
-            self._use([*others.values(), new], keys.quotas, op.prefix)
+            self._replace(op.prefix, new)
         if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
             self._shrink(keys.quotas, account)
         if op.max_bytes is None:

@@ -18,6 +18,7 @@ import re
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from copy import copy
 from itertools import chain
 from typing import cast
 
@@ -97,7 +98,7 @@ class QuotaTable:
     read `accounts`."""
 
     def __init__(self, accounts: Iterable[Account], coordination: CoordinationState, level: int) -> None:
-        self.accounts = {account.prefix: account for account in sorted(accounts, key=lambda each: each.prefix)}
+        self.accounts = {account.prefix: account for account in accounts}
         self.make_room: Callable[[], None] | None = None
         """Evicts keys for the current operation. It is called once, when that begins to change keys."""
         self._expiring = coordination.leases.expiring
@@ -105,14 +106,57 @@ class QuotaTable:
         self._weigh_key, self._expiry_bytes = weights_at(level)
         self._evicts_ids = level >= IDS_LEVEL
         self._changing: dict[Hashable, None] = {}  # the keys that have been subtracted (rule 3)
-        # The edges cut the sorted keys into ranges, each of which has one owner. Longer prefixes are filled in later.
-        ends = {prefix: prefix_end(prefix) for prefix in self.accounts}
-        self._edges = sorted({*ends, *filter(None, ends.values())})
-        self._owners: list[Account | None] = [None] * (len(self._edges) + 1)
-        for prefix, end in paced(ends.items()):
-            first = bisect_right(self._edges, prefix)
-            behind = len(self._owners) if end is None else bisect_right(self._edges, end)
-            self._owners[first:behind] = [self.accounts[prefix]] * (behind - first)
+        # The edges cut the sorted keys into ranges, each of which has one owner.
+        self._edges: list[str] = []
+        self._owners: list[Account | None] = [None]
+        for prefix in paced(sorted(self.accounts)):
+            self._assign(prefix, self.accounts[prefix])
+
+    def replacing(self, prefix: str, account: Account | None) -> QuotaTable:
+        """Return a table in which a prefix has this account, or none. The caller must then call `take_over`."""
+        table = copy(self)
+        table.accounts = self.accounts.copy()
+        table._edges = self._edges.copy()
+        table._owners = self._owners.copy()
+        table._changing = {}
+        table.make_room = None
+        if account is None:
+            del table.accounts[prefix]
+        else:
+            table.accounts[prefix] = account
+        table._assign(prefix, account or self.enclosing(prefix))
+        return table
+
+    def enclosing(self, prefix: str) -> Account | None:
+        """Return the account with the longest prefix that `prefix` begins with, other than its own."""
+        return self.account_of(prefix[:-1]) if prefix else None
+
+    def _assign(self, prefix: str, owner: Account | None) -> None:
+        """Give the keys with a prefix to an owner, except those whose quota has a longer prefix."""
+        first = self._cut(prefix)
+        end = prefix_end(prefix)
+        behind = len(self._owners) if end is None else self._cut(end)
+        for at in paced(range(first, behind)):
+            former = self._owners[at]
+            if former is None or len(former.prefix) <= len(prefix):
+                self._owners[at] = owner
+        self._join(behind)
+        self._join(first)
+
+    def _cut(self, edge: str) -> int:
+        """Let a range begin at this edge, and return the range's number."""
+        at = bisect_right(self._edges, edge)
+        if at and self._edges[at - 1] == edge:
+            return at
+        self._edges.insert(at, edge)
+        self._owners.insert(at, self._owners[at])
+        return at + 1
+
+    def _join(self, at: int) -> None:
+        """Join a range to the one before it, if they have the same owner."""
+        if at < len(self._owners) and self._owners[at] is self._owners[at - 1]:
+            del self._owners[at]
+            del self._edges[at - 1]
 
     def account_of(self, key: Hashable) -> Account | None:
         """Return the account that a key counts towards, if any."""

@@ -99,7 +99,7 @@ def gather(machine: StateMachine, ranges: Sequence[KeyRange] | None, unfinished:
 
 
 def search_changes(
-    pieces: Iterable[Sequence[KeyChange]], is_wanted: Callable[[Hashable], bool]
+    pieces: Iterable[Iterable[KeyChange]], is_wanted: Callable[[Hashable], bool]
 ) -> Iterator[KeyChange | None]:
     """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
     for count, change in enumerate(chain.from_iterable(pieces), 1):

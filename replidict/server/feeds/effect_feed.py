@@ -529,15 +529,20 @@ class EffectFeed(Feed):
         taps = [self._watches[number] for number in watches]
         taken = [(tap.revision, range(0) if tap.first is None else tap.take()) for tap in taps]
         first = min((numbers.start for _, numbers in taken if numbers), default=history.end)
-        pieces = [*map(history.piece, range(first, history.end))]
+        pieces = [(history.piece(at), history.index_of(at)) for at in range(first, history.end)]
         oldest = history.oldest
 
         def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
             if numbers is None or watches[number]:
                 yield fx.Watching(number, oldest if numbers is None else None)
-            for each in search_changes(
-                (pieces[at - first] for at in numbers or ()), self._readable(tap.interest.covers)
-            ):
+            own = [pieces[at - first] for at in numbers or ()]
+            for _, index in own:
+                while index is not None and index.sort_next_block():
+                    yield None
+            candidates = (
+                piece if index is None else map(piece.__getitem__, index.offsets(tap.interest)) for piece, index in own
+            )
+            for each in search_changes(candidates, self._readable(tap.interest.covers)):
                 if each is None or each.revision > after:
                     yield _event(each, number)
 
