@@ -249,6 +249,12 @@ def named(keys: Sequence[Hashable]) -> str:
 # 2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
+MEASURE_EVERY = 32 * 1024 * 1024
+"""After how many bytes of writes an unfinished transaction is measured, so that it cannot use up the memory."""
+
+WRITE_BYTES = 200
+"""Roughly the memory that a write takes, without its value."""
+
 
 class TransactionState:
     """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
@@ -274,6 +280,7 @@ class TransactionState:
         """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
         self.over = False
         self.revision: int | None = None
+        self._unmeasured_bytes = 0
         if copy.failure is not None:
             raise_copy(copy.failure)
 
@@ -290,8 +297,16 @@ class TransactionState:
     def enqueue(self, entry: cmd.Append | cmd.PutJob, value: object) -> None:
         """Have the commit add a job or a stream entry, which was encoded from this value."""
         self.entries.append(entry)
+        self.note_growth(entry.value)
         if self.values is not None:
             self.values.enqueued(value)
+
+    def note_growth(self, value: bytes) -> None:
+        """Note that the body has added a write. Raises `EncodingError` if the transaction has become far too large."""
+        self._unmeasured_bytes += len(value) + WRITE_BYTES
+        if self._unmeasured_bytes > MEASURE_EVERY:
+            self._unmeasured_bytes = 0
+            self.command().operation()
 
     def finish_body(self) -> None:
         """Store the values that the body has changed in place, or warn of them. Call this when it has returned."""
@@ -659,6 +674,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if self._state.over:
             self._state.check_open()
         self._own.store(full_key, operation, data)
+        self._state.note_growth(data)
 
     @override
     def __setitem__(self, key: K, value: V) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import re
+import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, localcontext
 from enum import Enum
@@ -170,20 +171,32 @@ class Codec(Protocol):
         ...
 
 
-def encode(value: Any, /) -> bytes:
+class Oversized(Exception):
+    """Encoding has stopped, because the value has too many bytes."""
+
+    def __init__(self, least_bytes: int) -> None:
+        self.least_bytes = least_bytes
+
+
+def encode(value: Any, most: int = sys.maxsize, /) -> bytes:
     """Encode a value. The supported types are listed at the beginning of this section. Containers may be nested up to
     `MAX_DEPTH` levels deep.
 
     Raises `EncodingError` otherwise. The message names the unsupported part and its path, and suggests a fix.
+    Raises `Oversized` instead of building the result if that would plainly have more than `most` bytes.
     """
     kind = type(value)
     if kind is str or kind is int or kind in _NATIVE:
         try:
-            return encode_large(value) if (kind is bytes or kind is str) and len(value) >= LARGE else _pack(value)
+            if (kind is not bytes and kind is not str) or len(value) < LARGE:
+                return _pack(value)
+            if len(value) > most:
+                raise Oversized(len(value))
+            return encode_large(value)
         except (OverflowError, UnicodeEncodeError):
             pass  # a large int or a lone surrogate, which needs an extension
     try:
-        return encode_large(_wire(value))
+        return encode_large(_wire(value, most))
     except _Refused as refused:
         raise EncodingError(str(refused)) from None
     except RecursionError as error:
@@ -192,7 +205,7 @@ def encode(value: Any, /) -> bytes:
         raise EncodingError(f"can't keep this value: {error}; store it in smaller parts") from error
 
 
-def encode_all(values: Sequence[Any], /) -> list[bytes]:
+def encode_all(values: Sequence[Any], most: int = sys.maxsize, /) -> list[bytes]:
     """Encode each value as `encode` does. This function is faster if the values are all str or all numbers."""
     kinds = set(map(type, values))
     if (kinds <= _TEXTS and max(map(len, values), default=0) < LARGE) or kinds <= _NUMBERS:
@@ -200,7 +213,7 @@ def encode_all(values: Sequence[Any], /) -> list[bytes]:
             return list(map(_pack, values))
         except (OverflowError, UnicodeEncodeError):
             pass  # `encode` handles these values, one by one
-    return list(map(encode, values))
+    return list(map(encode, values, repeat(most)))
 
 
 def decode(data: bytes, /) -> Any:
@@ -340,10 +353,11 @@ class _PartlyEncoded(msgspec.Struct):
         return native if depth % PACK_DEPTH else Raw(encode_large(native))
 
 
-def _wire(value: Any) -> Any:
+def _wire(value: Any, most: int) -> Any:
     """Convert a value to types that msgspec can encode. This function doesn't use recursion, so the maximum nesting
     depth doesn't depend on the caller's stack."""
     stack = [_PartlyEncoded(list, (value,))]
+    size = 0  # of the texts and bytes so far, plus one byte for each part
     try:
         while True:
             top = stack[-1]
@@ -352,7 +366,10 @@ def _wire(value: Any) -> Any:
             while len(wired) < len(parts):
                 part = parts[len(wired)]
                 kind = type(part)
-                if kind in _NATIVE:
+                if kind is bytes or (kind is str and part.isascii()):
+                    wired.append(part)
+                    size += len(part)
+                elif kind in _NATIVE:
                     wired.append(part)
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
@@ -362,9 +379,17 @@ def _wire(value: Any) -> Any:
                     )
                     break
                 else:
-                    wired.append(_wire_leaf(part, kind))
+                    leaf = _wire_leaf(part, kind)
+                    wired.append(leaf)
+                    if leaf is not part or kind is str:
+                        size += len(leaf.data if type(leaf) is Ext else leaf)
+                        if size > most:
+                            raise Oversized(size)
             else:
                 stack.pop()
+                size += len(parts)
+                if size > most:
+                    raise Oversized(size)
                 if not stack:
                     return wired[0]
                 stack[-1].wired.append(top.close(len(stack)))

@@ -18,7 +18,16 @@ from typing import Any
 from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
 from replidict.machine.access.rights import outermost
 from replidict.machine.access.work import weight_of
-from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
+from replidict.machine.codec import (
+    DEFAULT_CODEC,
+    Codec,
+    FaithfulCodec,
+    Oversized,
+    encode,
+    encode_all,
+    encode_key,
+    without_label,
+)
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
@@ -289,15 +298,27 @@ def _short_enough(data: bytes, options: Options) -> bytes:
     return data
 
 
+MEASURED_EXCESS = 16 * 1024 * 1024
+"""A value that exceeds the limit by more bytes than this is not encoded in full, only to report its size."""
+
+
 def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
     """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
-    data = codec.encode(value)
-    if len(data) > options.max_value_bytes and (size := len(without_label(data))) > options.max_value_bytes:
-        raise ValueTooLarge(
-            f"a value of {size} bytes, encoded, is larger than "
-            f"Options(max_value_bytes={options.max_value_bytes}): split it, or store it elsewhere"
-        )
+    most = options.max_value_bytes
+    try:
+        data = encode(value, most + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
+    except Oversized as error:
+        raise _too_large(f"at least {error.least_bytes}", most) from None
+    if len(data) > most and (size := len(without_label(data))) > most:
+        raise _too_large(str(size), most)
     return data
+
+
+def _too_large(size: str, most: int) -> ValueTooLarge:
+    return ValueTooLarge(
+        f"a value of {size} bytes, encoded, is larger than Options(max_value_bytes={most}): split it, or store it "
+        "elsewhere"
+    )
 
 
 def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Options) -> list[tuple[bytes, bytes]]:
@@ -305,9 +326,9 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
     listed = [(key, value) for key, value in pairs]
     keys = [key for key, _ in listed]
     if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
-        with suppress(EncodingError):  # the loop below raises it again, and names the key
+        with suppress(EncodingError, Oversized):  # the loop below raises it again, and names the key
             data = encode_all(keys)
-            values = encode_all([value for _, value in listed])
+            values = encode_all([value for _, value in listed], options.max_value_bytes)
             longest = max(map(len, data), default=0)
             largest = max(map(len, values), default=0)
             if longest <= options.max_key_bytes and largest <= options.max_value_bytes:

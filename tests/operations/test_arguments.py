@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import socket
+import tracemalloc
 from dataclasses import Field, FrozenInstanceError, fields
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict import TLS, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict import TLS, EncodingError, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.client import Client
 from replidict.options import MAY_BE_ZERO
 from replidict.protocol.client_messages import GetStatusRequest
@@ -277,3 +278,34 @@ def test_an_address_is_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         plain("localhost:7000").close()
     assert warned[0].filename == __file__
     plain("localhost:7000").close()  # no warning: the directory exists, so it is meant
+
+
+def _fill(t):
+    for number in range(5000):
+        t[number] = bytes(2**20)
+
+
+OVERSIZED = {
+    "list": lambda d: d.set("k", [bytes(2**20)] * 5000),
+    "tuples": lambda d: d.update({"k": [("é" * 2**20,)] * 5000}),
+    "bytearrays": lambda d: d.submit("k", [bytearray(2**20)] * 5000),
+    "typed": lambda d: d.sub("a/", type=list[str]).set("k", ["x" * 2**20] * 5000),
+    "job": lambda d: d.queue("q/").put({"parts": ["x" * 2**20] * 5000}),
+    "expected value": lambda d: d.compare_and_set("k", [bytes(2**20)] * 5000, 1),
+    "transaction": lambda d: d.transact(_fill),
+    "jobs of a transaction": lambda d: d.transact(lambda t: [d.queue("q/").put(bytes(2**20), t) for _ in range(5000)]),
+}
+
+
+@pytest.mark.parametrize("name", OVERSIZED)
+def test_gigabytes_are_refused_before_they_are_built(d, name):
+    """The call raises the usual error, having used a small part of the memory that the whole would take."""
+    tracemalloc.start()
+    try:
+        with pytest.raises(EncodingError, match=r"max_(value|command)_bytes"):
+            OVERSIZED[name](d)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 200 * 2**20
+    assert not d
