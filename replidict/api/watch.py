@@ -364,7 +364,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return
         interest = self._interest
         if self._is_copied:
-            self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key))
+            self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key, interest.prefix))
         elif self._query is None:
             prefix = None if interest.prefix is None else pack_text(interest.prefix)
             wanted = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])

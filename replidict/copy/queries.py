@@ -122,6 +122,9 @@ class Quotas(_Query, frozen=True, tag=104):
 
     level = 6
 
+    under: bytes = b""
+    """Only the quotas with this prefix are wanted. Nodes before 0.8.0 ignore that, and list all."""
+
 
 class SumUsage(_Query, frozen=True, tag=112):
     """Add up the keys under a prefix by their next "/": `rows`, whose values `copy.usage.groups_in` decodes."""

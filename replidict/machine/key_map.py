@@ -50,6 +50,8 @@ from replidict.runtime.long_work import free, paced
 
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
+FOUND_AT_ONCE = 20_000
+"""The most keys under a prefix that are found without a scan, which takes longer but lets the node send heartbeats."""
 
 
 class FrozenView(Mapping[Hashable, "Item"]):
@@ -688,12 +690,18 @@ class KeyMap:
 
     def keys_under(self, prefix: str) -> list[str]:
         """Return the str keys with this prefix, in insertion order."""
+        few = self.few_under(prefix)
+        return KeyRange(prefix).among(paced(self.items)) if few is None else few
+
+    def few_under(self, prefix: str) -> list[str] | None:
+        """Like `keys_under`, but return None if that would take a scan. Not for the map of a partial copy."""
         keys = KeyRange(prefix)
         self.key_runs.advance(self.next_position)
-        few = self.key_runs.within(keys, len(self.items) // INDEX_COST, self.next_position)
+        few = self.key_runs.within(keys, min(len(self.items) // INDEX_COST, FOUND_AT_ONCE), self.next_position)
         if few is None:
-            return keys.among(paced(self.items))
-        return keys.among(map(key_in, sorted(few, key=attrgetter("position"))))
+            return None
+        few.sort(key=attrgetter("position"))
+        return keys.among(map(key_in, few))
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""

@@ -164,7 +164,7 @@ def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
 
 def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
     table = copy.machine.quotas
-    found = [table.accounts[prefix] for prefix in sorted(table.accounts)] if table else []
+    found = table.under(q.unpack_text(query.under)) if table else []
     return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in found])
 
 

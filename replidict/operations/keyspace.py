@@ -287,9 +287,13 @@ class Keyspace:
         item = self.find(key)
         return item, None if item is None else self._copy.deadline_of(item)
 
-    def snapshot(self, full_keys: Iterable[Hashable] | None) -> Collection[tuple[Hashable, Item]]:
-        """Return the items of these full keys, or of the whole dict. Only the copy's thread may call this, between two
-        steps. Any thread may read the result later."""
+    def snapshot(
+        self, full_keys: Iterable[Hashable] | None, full_prefix: str | None
+    ) -> Collection[tuple[Hashable, Item]]:
+        """Return the items of these full keys, or at least those with this prefix, or else all. Only the copy's thread
+        may call this, between two steps. Any thread may read the result later."""
+        if full_keys is None and full_prefix and self._copy.prefixes is None:
+            full_keys = self.machine.few_under(full_prefix)
         if full_keys is None:
             return self.machine.pairs()
         items = self.machine.items

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from replidict.copy.calls import Prepared
-from replidict.copy.queries import Quotas
+from replidict.copy.queries import Quotas, pack_text
 from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief
 from replidict.machine import commands as cmd
@@ -129,5 +129,5 @@ def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True
             yield from waiter.read_barrier(seconds)
         if waiter.copy.feature_level.current < cmd.SetQuota.level:
             return ()  # and a node of release 0.5.0 would not understand the query
-    found = (yield from asking(waiter, Quotas(), seconds, linearizable)).quotas
+    found = (yield from asking(waiter, Quotas(pack_text(under)), seconds, linearizable)).quotas
     return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in found if each[0].startswith(under))

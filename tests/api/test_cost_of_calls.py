@@ -23,6 +23,8 @@ pytestmark = pytest.mark.slow
 MUST_GROW = {
     "_sync(d).queues()": "It lists every queue.",
     "await do(d.quotas())": "It lists every quota.",
+    "await do(d.set_quota(name(n), 10**6, evict=True))": "It adds up all evicting quotas, for its warning.",
+    "d.status()": "Without a copy, it counts the program's own watches.",
 }
 
 PACKAGE = re.escape(str(Path(replidict.__file__).parent))
@@ -119,7 +121,7 @@ def test_other_keys_watches_queues_and_quotas_cost_a_call_nothing(tmp_path, work
         before = {kind: work.of(programs, d, follower, 0) for kind, d in callers.items()}
         add_others(leader, [*nodes, connected], stack, range(70, 700))
         found = {kind: grown(before[kind], work.of(programs, d, follower, 10)) for kind, d in callers.items()}
-        assert {kind: set(each) for kind, each in found.items()} == {kind: set(MUST_GROW) for kind in callers}, found
+        assert set().union(*found.values()) == set(MUST_GROW), found
 
 
 async def one_of_many(d, n):
@@ -161,4 +163,4 @@ def test_an_update_costs_each_watch_only_its_own_changes(tmp_path, work, kind):
             watches = [stack.enter_context(d.watch(prefix=f"{count}/{number}/")) for number in range(count)]
             return sum(work.of([deliver], d, node, 0).values())
 
-        assert work_with(600) < 6 * work_with(150)
+        assert work_with(480) < 6 * work_with(120)

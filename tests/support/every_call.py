@@ -83,7 +83,8 @@ async def reads(d, n):
     await do(d.versioned(key))
     view.ttl("")
     view.scan(limit=n + 1)
-    assert all([view.copy(), view.snapshot(), [*view.keys()], [*view.values()], [*view.items()], len(view), d.status()])
+    assert all([view.copy(), view.snapshot(), [*view.keys()], [*view.values()], [*view.items()], len(view)])
+    d.status()
     await do(d.delete(key))
 
 

@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from copy import copy
 from itertools import chain
+from operator import methodcaller
 from typing import cast
 
 import msgspec
@@ -126,6 +127,10 @@ class QuotaTable:
             table.accounts[prefix] = account
         table._assign(prefix, account or self.enclosing(prefix))
         return table
+
+    def under(self, prefix: str) -> list[Account]:
+        """Return the accounts whose prefixes begin with this one, sorted."""
+        return [self.accounts[each] for each in sorted(filter(methodcaller("startswith", prefix), self.accounts))]
 
     def enclosing(self, prefix: str) -> Account | None:
         """Return the account with the longest prefix that `prefix` begins with, other than its own."""
