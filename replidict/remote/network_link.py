@@ -24,7 +24,7 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 
 import msgspec
@@ -87,7 +87,9 @@ class NetworkLink(NodeLink):
         """The host of the current or last connection. The node may know itself under another address."""
         self._way_back = WayBack(self.search, self._dialer, clock, rng, self._on_message)
         self._side: SideConnection | None = None
-        self._judge = NodeJudge(clock(), lambda: self.search.has_other(self.host))
+        self._judge = NodeJudge(
+            clock(), has_other=lambda: self.search.has_other(self.host), is_loading=lambda: self.copy.is_receiving_state
+        )
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
         self._old_secret = False
         self._pong: msg.Pong | None = None
@@ -173,7 +175,7 @@ class NetworkLink(NodeLink):
             return -inf
         else:
             due = min(self._ping_at, self._judge.node_due)
-        if self._loaded_at is not None and not self.copy.is_readable:
+        if not self.copy.is_readable and self._loaded_at is not None:
             due = min(due, self._stepped_at + self._search_for / 10)
         return due
 
@@ -185,7 +187,7 @@ class NetworkLink(NodeLink):
             self.search.on_pause(paused)
         if self.connection is not None:
             self._check(self.connection, now)
-        if self.copy.has_state and not self.copy.is_readable:
+        if not self.copy.is_readable and self.copy.has_state:
             self._show_if_current(now)
         if self.connection is None:
             self._seek(now)
@@ -196,7 +198,7 @@ class NetworkLink(NodeLink):
     def _check(self, connection: DialedConnection, now: float) -> None:
         if connection.dead:
             self.move_on(connection.why)
-        elif verdict := self._judge.judge_node(connection.received_at, self.copy.is_receiving_state):
+        elif verdict := self._judge.judge_node(connection.received_at):
             self._leave_node(verdict)
         elif now >= self._ping_at:
             self._check_answers(connection, now)
@@ -205,8 +207,7 @@ class NetworkLink(NodeLink):
         """Leave the node if its answers are overdue, and otherwise send the next ping."""
         judge = self._judge
         judge.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates)
-        is_loading = self.copy.is_receiving_state or not self.copy.is_readable
-        if verdict := judge.judge_answers(self._ping_interval, is_loading=is_loading):
+        if verdict := judge.judge_answers(self._ping_interval, is_readable=self.copy.is_readable):
             self._leave_node(verdict)
             return
         self._ping(now)
@@ -227,7 +228,7 @@ class NetworkLink(NodeLink):
             self.lost()
             self._use(host, connection, now)
 
-    @property
+    @cached_property
     def _ping_interval(self) -> float:
         """A node may have a thousand idle processes with partial copies."""
         return PING_INTERVAL if self.copy.prefixes is None else 2 * PING_INTERVAL

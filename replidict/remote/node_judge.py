@@ -66,11 +66,13 @@ class NodeJudge:
     Arguments and results are times on the process's clock. The attributes are running times, unless they say otherwise.
     """
 
-    def __init__(self, now: float, has_other: Callable[[], bool]) -> None:
-        """`has_other` tells whether the process knows another node."""
+    def __init__(self, now: float, has_other: Callable[[], bool], is_loading: Callable[[], bool]) -> None:
+        """`has_other` tells whether the process knows another node, and `is_loading` whether its node is in the middle
+        of sending the whole state."""
         self.clock = RunningClock(now)
         """The caller must call its `step` before it asks for a verdict."""
         self._has_other = has_other
+        self._is_loading = is_loading
         self._tolerance = 1  # the factor of rule 6
         self._troubled_at = -inf  # when the process last moved, or got a late answer
         self._led_at = now  # when a current node with a leader was last heard, on any connection
@@ -153,33 +155,35 @@ class NodeJudge:
 
     # -- verdicts -----------------------------------------------------------------------------------------------------
 
-    def judge_node(self, received_at: float, is_loading: bool) -> Verdict | None:
-        """Return why to leave the node now, if rule 2 says so. Call this in each step. The last bytes have arrived at
-        `received_at`, and `is_loading` says whether the node is sending the whole state."""
-        now = self.clock.now
-        health = self.health
-        received_at = self.clock.at(received_at)
-        if received_at > self._heard_at:
-            self._heard_at = received_at
-        # On a half-broken link, a node finds its leader again and again, but never becomes current.
-        if is_loading or (self._has_leader and health.is_current):
+    def judge_node(self, received_at: float) -> Verdict | None:
+        """Return why to leave the node now, if rule 2 says so. Call this in each step, with the time at which the last
+        bytes have arrived."""
+        heard_at = self.clock.at(received_at)
+        if heard_at > self._heard_at:
+            self._heard_at = heard_at
+        # A leader is not enough. On a half-broken link, a node finds it again and again, but never becomes current.
+        is_well = self._has_leader and self.health.is_current
+        if is_well or self._is_loading():
             self._led_at = self._heard_at
-        if now >= self._heard_at + FAILOVER_AFTER:
+        if self.clock.now >= self._heard_at + FAILOVER_AFTER:
             return Verdict(f"it has been silent for {FAILOVER_AFTER:g} s")
-        if not self._has_leader:
-            health.forgive_lag()
-            return Verdict("it has no leader") if now >= self._leaderless_until else None
-        if is_loading:
-            health.forgive_lag()
-        elif not health.is_current and health.lag >= self._tolerated_lag and self._has_other():
+        return None if is_well else self._judge_progress()
+
+    def _judge_progress(self) -> Verdict | None:
+        """Judge a node that answers, but has no leader or may be behind."""
+        if not self._has_leader or self._is_loading():
+            self.health.forgive_lag()
+        if not self._has_leader and self.clock.now >= self._leaderless_until:
+            return Verdict("it has no leader")
+        if self.health.lag >= self._tolerated_lag and self._has_other():
             return self._leave_slow_node("it has fallen behind its cluster")
         return None
 
-    def judge_answers(self, ping_interval: float, *, is_loading: bool) -> Verdict | None:
-        """Return why to leave the node now, if rule 3 says so. Call this after `observe`. `is_loading` says whether the
-        process is still waiting for a state that it can show."""
+    def judge_answers(self, ping_interval: float, *, is_readable: bool) -> Verdict | None:
+        """Return why to leave the node now, if rule 3 says so. Call this after `observe`. `is_readable` says whether
+        the process has shown its first copy."""
         now = self.clock.now
-        if is_loading:
+        if self._is_loading() or not is_readable:
             self._excuse(now)
         elif not self._has_leader:  # the node gets to answer one ping under its next leader
             self._excuse(now + ping_interval + PING_INTERVAL - self._patience)

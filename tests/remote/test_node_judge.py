@@ -22,7 +22,7 @@ class Program:
         self.now = 0.0
         self.conditions = Conditions()
         self.leaves = {}
-        self.judge = NodeJudge(self.now, lambda: self.conditions.has_other)
+        self.judge = NodeJudge(self.now, lambda: self.conditions.has_other, lambda: self.conditions.is_loading)
         self.term = 0
         self.download = None
         self.received = 0
@@ -64,7 +64,7 @@ class Program:
 
     def step(self):
         self.judge.clock.step(self.now, PING_INTERVAL)
-        verdict = self.judge.judge_node(self.connection.received_at, self.conditions.is_loading)
+        verdict = self.judge.judge_node(self.connection.received_at)
         if verdict is None and self.now >= self.ping_at:
             verdict = self.ping()
         if verdict is not None:
@@ -75,7 +75,7 @@ class Program:
         conditions = self.conditions
         judge = self.judge
         judge.observe(self.connection, conditions.write and InFlight(*conditions.write), self.received)
-        verdict = judge.judge_answers(PING_INTERVAL, is_loading=conditions.is_loading)
+        verdict = judge.judge_answers(PING_INTERVAL, is_readable=True)
         judge.on_ping(self.now)
         self.pongs.append((self.now + conditions.delay, self.now))
         self.ping_at = self.now + PING_INTERVAL
