@@ -169,7 +169,7 @@ class ReplidictCache(BaseCache):
         ttl = self._ttl(timeout)
         with self._refusing():
             failed = replace_entries(
-                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+                self._entries, values, lambda made, value: self._prepared(keys[made], value), ttl, sessions
             )
         return [key for key in mapping if self._key(key) not in failed] if failed else list(mapping)
 
@@ -179,7 +179,7 @@ class ReplidictCache(BaseCache):
         self._ensure_quota([key])
         with self._refusing():
             try:
-                return self._entries.add(self._key(key), self._stored(key, value), self._ttl(timeout))
+                return self._entries.add(self._key(key), self._prepared(key, value), self._ttl(timeout))
             except ReplidictError as error:
                 drop_or_raise(error, _is_session(key))
                 return False
@@ -193,9 +193,12 @@ class ReplidictCache(BaseCache):
                 warn_of_sharing(self._opener(), self._prefix)
             ensure_quota(self._opener(), self._own, self._max_bytes, within=self._prefix)
 
-    def _stored(self, key: str, value: Any) -> Any:
+    def _prepared(self, key: str, value: Any) -> Any:
         if self.serializer is None and _is_session(key):
             return storable(self._opener(), value, msgspec.to_builtins)  # Flask-Session's other stores use msgspec
+        return self._stored(value)
+
+    def _stored(self, value: Any) -> Any:
         if self.serializer is None or type(value) is int:
             return value
         dumped = self.serializer.dumps(value)
