@@ -11,8 +11,8 @@ from tests.simulator.scenarios import a_leader, put, until
 
 
 def _start(cluster: Cluster) -> tuple[Machine, list[Machine]]:
-    """Start nodes that keep a short log. Returns the leader and the others."""
-    cluster.options = replace(cluster.options, log_retain=2)
+    """Start nodes that keep a history, and a short log. Returns the leader and the others."""
+    cluster.options = replace(cluster.options, log_retain=2, snapshot_retain=3)
     cluster.start()
     first = a_leader(cluster)
     return first, [each for each in cluster.machines.values() if each is not first]

@@ -41,7 +41,8 @@ class Mutant:
 
 
 MUTANTS: dict[str, Mutant] = {}
-STORY_OPTIONS = Options(lease_reads=True)
+STORY_OPTIONS = Options(lease_reads=True, snapshot_retain=0)
+"""Stories run without a history unless they are about it, because it would hold back the compaction that many need."""
 
 
 def mutant(
