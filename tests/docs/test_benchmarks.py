@@ -28,6 +28,7 @@ from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.systems import etcd, etcd_wire, hashicorp
 from tests.support.clusters import wait_until
+from tests.support.platforms import needs_linux
 from tests.support.share import is_alive, node_processes
 
 pytestmark = pytest.mark.slow
@@ -142,6 +143,7 @@ def test_every_table_fits_120_columns() -> None:
         assert all(name in text for row in result.rows for name in row.figures), text
 
 
+@needs_linux("the long benchmarks measure processes in /proc")
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
     """A run writes the JSON, tables and Markdown that docs/reference/benchmarks.md is made from, and leaves no files
     behind."""
@@ -189,6 +191,7 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert "writes: " in done.stdout
 
 
+@needs_linux("the long benchmarks measure processes in /proc")
 def test_costs_are_counted(tmp_path: Path) -> None:
     """`costs` reports instructions, memory and imports."""
     command = [sys.executable, "-m", "benchmarks", "--quick", "costs", "--json", tmp_path / "out"]
@@ -197,6 +200,7 @@ def test_costs_are_counted(tmp_path: Path) -> None:
     assert {unit for unit, _ in figures} == {"bytecodes", "bytes", "modules"} and all(n > 0 for _, [n] in figures)
 
 
+@needs_linux("the long benchmarks measure processes in /proc")
 def test_the_node_process_of_a_shared_dict_ends_before_its_directory_is_removed(tmp_path: Path) -> None:
     with cluster(tmp_path, "replidict", 1, share=True) as running:
         node = running.members[0].node_pid

@@ -191,7 +191,7 @@ cd "$(dirname "$0")/pods"
 case "$*" in
 "get --namespace test statefulset "*)
     echo "1,1,3,$(grep -l ready * | wc -l),$(grep -l new * | wc -l),new"
-    sed -i s/starting/ready/ * ;;
+    for pod in *; do state=$(sed s/starting/ready/ "$pod"); echo "$state" > "$pod"; done ;;
 "get --namespace test pods "*) echo $(grep -l old *) ;;
 "create --raw /api/v1/namespaces/test/pods/"*"/eviction "*)
     pod=$(sed 's/.*"name": "\\([^"]*\\)".*/\\1/')
