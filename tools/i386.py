@@ -1,7 +1,8 @@
-"""Runs Debian's Python for 32-bit x86 on a 64-bit machine: `python -m tools.i386 -m examples.demo`.
+"""Runs Debian's Python for 32-bit x86 on a 64-bit machine: `python -m tools.i386 PROGRAM`.
 
 The first call unpacks it into `.venv/i386`, and compiles msgspec, which has no wheel for it. That needs `apt-get` and
-`gcc`, but not root, and changes nothing else. Packages that are pure Python come from `.venv`.
+`gcc`, but not root, and changes nothing else. Packages that are pure Python come from `.venv`, and other compiled ones,
+such as cryptography, are missing.
 """
 
 from __future__ import annotations
