@@ -63,9 +63,6 @@ from replidict.transport.sockets import OUT_OF_DESCRIPTORS
 TRY_AGAIN = 0.5
 """If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
 
-STAND_BACK = 3.0
-"""For how long a program whose node has given way leaves the directory to the other process, in seconds."""
-
 PER_PROGRAM = ("history_entries", "history_bytes", "switch_interval")
 """The options that concern only a program's own copy, so they may differ from the node's."""
 
@@ -366,7 +363,7 @@ class AttachedRunner(RemoteRunner):
         the directory's lock if another process has handed it over."""
         if self._settings is None or clock() < self._start_at:
             return False
-        if self._in_program is not None and clock() < self._in_program.gave_way_at + STAND_BACK:
+        if self._in_program is not None and self._in_program.stands_back():
             return False
         if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
             return False

@@ -42,6 +42,9 @@ _SCRIPT = Path(__file__).parents[1] / "server"
 SEND_TIMEOUT = 60.0
 """How long a program waits for a new node process to read its settings, in seconds."""
 
+STAND_BACK = 3.0
+"""For how long a program whose node has given way leaves the directory to the other process, in seconds."""
+
 _KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
 """The `PYTHON...` environment variables that the new interpreter gets. Others could make it import the program's
 modules, or wait at a prompt."""
@@ -201,13 +204,19 @@ class NodeInProgram:
 
     def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec, source: Source | None) -> None:
         """Open the node. Raises the same errors as `NodeRunner`, or `AttachOnlyError`."""
-        self.gave_way_at = -inf
-        """When the node stopped because another process wants to run it."""
+        self._lock = directory.lock
+        self._stand_back_until = -inf
         self._runner = open_shared(directory, _StateInProgram(settings, self._give_way), codec, source)
 
     def _give_way(self) -> None:
-        self.gave_way_at = clock()
+        self._stand_back_until = inf
         self.close()
+
+    def stands_back(self) -> bool:
+        """Whether the node has given way, and the other process still needs time to lock the directory."""
+        if self._stand_back_until == inf and not self._lock.descriptors:  # stopping may have taken long
+            self._stand_back_until = clock() + STAND_BACK
+        return clock() < self._stand_back_until
 
     def close(self) -> None:
         """Close the node, and all connections to it."""

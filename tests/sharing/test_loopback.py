@@ -15,7 +15,7 @@ from replidict.client import Client
 from replidict.protocol import copy_messages as msg
 from replidict.security import Security
 from replidict.server.opening import taken_over
-from replidict.storage.directory_lock import is_locked
+from replidict.storage.directory_lock import is_locked, is_provisional
 from replidict.transport import loopback
 from replidict.transport.framing import frame
 from replidict.transport.sockets import receive_exactly
@@ -123,9 +123,10 @@ def test_a_node_in_a_program_gives_way(tmp_path):
     """A command's node makes room for a program's, and that one for `replidict serve`."""
     with open_provisionally(tmp_path, QUICK, WITHIN) as command:
         command["n"] = 1
+        assert is_provisional(tmp_path)
         with opened(tmp_path, timeout=WITHIN) as program:
             assert program.increment("n") == 2
-            assert program.status().sharing == "host"
+            assert not is_provisional(tmp_path)
             assert command.increment("n") == 3
             command.close()
             taken_over(tmp_path).close()
