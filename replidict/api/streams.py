@@ -12,7 +12,6 @@ from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader, wait_for_node
 from replidict.copy.calls import Prepared
 from replidict.copy.effects import Answer
-from replidict.copy.key_ranges import count_entries
 from replidict.copy.queries import CountEntries, ReadEntries
 from replidict.copy.reads import QueryRead
 from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
@@ -23,7 +22,7 @@ from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import DIGITS, Series, key_of, number_in
 from replidict.operations.arguments import number_of, text_of
-from replidict.operations.entries import entries_of, last_of, series_of
+from replidict.operations.entries import entries_of, last_of, length_of, series_of
 from replidict.operations.queues import adopting, destroy
 from replidict.options import Seconds
 from replidict.runtime.threads import in_node_thread
@@ -316,7 +315,7 @@ class BaseStream(Unpicklable, Generic[V]):
         """Return the number of entries in this node's copy of the stream."""
         if self._is_copied():
             self._core.copy.await_copy()
-            return count_entries(self._core.copy.machine, self._prefix)
+            return length_of(self._core.copy, self._prefix)
         return self._core.keyspace.ask(CountEntries(self._prefix)).count
 
     def _is_copied(self) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 from replidict.copy import queries as q
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.effects import Answer, Row
-from replidict.copy.key_ranges import count_entries, count_keys, items_under, pairs_in_order
+from replidict.copy.key_ranges import count_keys, items_under, pairs_in_order
 from replidict.copy.locks import holders_in
 from replidict.copy.usage import sum_usage
 from replidict.copy.waiting import Steps, Waiter
@@ -19,7 +19,7 @@ from replidict.machine.outcomes import Item
 from replidict.machine.queues import JobRecord, key_of
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts_under
-from replidict.operations.entries import counts_of, entries_of, jobs_of, last_of
+from replidict.operations.entries import counts_of, entries_of, jobs_of, last_of, length_of
 from replidict.runtime.threads import in_node_thread
 
 
@@ -139,7 +139,7 @@ def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
 
 
 def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
-    return Answer(count=count_entries(copy.machine, query.prefix))
+    return Answer(count=length_of(copy, query.prefix))
 
 
 def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:

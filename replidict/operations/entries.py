@@ -30,6 +30,11 @@ def entries_of(copy: DictCopy, prefix: str, after: int = 0, limit: int | None = 
     return found
 
 
+def length_of(copy: DictCopy, prefix: str) -> int:
+    """Return the number of entries with this prefix."""
+    return count_entries(copy.machine, prefix)
+
+
 def series_of(copy: DictCopy, prefix: str) -> Series | None:
     """Return the numbering of the stream or queue with this prefix, or None if there is none."""
     return copy.machine.coordination.queues.series.get(prefix)
@@ -59,7 +64,7 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
         index = machine.coordination.queues.indexes.get(prefix)
         if index is None:
             check_kind(copy, prefix, jobs=True)
-            return count_entries(machine, prefix), 0, 0, 0
+            return length_of(copy, prefix), 0, 0, 0
         counts = index.counts()
         if (counts == index.counts() and settled == machine.revision) or in_node_thread():
             break
