@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from replidict.client import Asks, Client, follow
+from replidict.client import Asks, Client, UnreachableError, follow
 from replidict.command.formats.input_limits import check_size, encode_within, longest_entry
 from replidict.command.literals import (
     for_scripts,
@@ -377,11 +377,16 @@ def watch(
     name = None if key is None else encode_key(read(key, literal_key))
     nodes = nodes_of(click.get_current_context().params["node"])
     given = nodes if isinstance(nodes, list) else []
-    for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
-        if not as_json:
-            _print(revision, events, literal)
-        elif events:
-            print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
+    try:
+        for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
+            if not as_json:
+                _print(revision, events, literal)
+            elif events:
+                print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
+    except UnreachableError:
+        if not isinstance(nodes, list):
+            nodes.explain_loss()
+        raise
 
 
 def _for_scripts(event: EncodedEvent) -> dict[str, object]:

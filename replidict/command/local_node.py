@@ -30,6 +30,7 @@ from replidict.options import NO_NETWORK, Options
 from replidict.runtime.operating_system import user_id
 from replidict.security import Security, security_for
 from replidict.storage import directory
+from replidict.storage.directory_lock import is_locked, is_provisional
 from replidict.storage.last_run import limits_of
 from replidict.version import OLDEST
 
@@ -103,6 +104,13 @@ class LocalNode:
             return self.reconnect(timeout)
         context.with_resource(self.open(timeout))  # the node was already stopping, because its last user had left
         return self.reconnect(timeout)
+
+    def explain_loss(self) -> None:
+        """Raise `UnreachableError` if the node can't be reached any more because it has given way to a program."""
+        if self._identity.address == NO_NETWORK and is_locked(self.path) and not is_provisional(self.path):
+            raise UnreachableError(
+                f"a program has opened {self.path}, and doesn't answer. Commands can reach it only if it has share=True"
+            )
 
     def reconnect(self, timeout: float) -> Client:
         """Return a client of the node if it is running."""

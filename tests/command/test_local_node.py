@@ -160,6 +160,8 @@ def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
     with ReplicatedDict(stopped):
         done = run(str(stopped), "keys", "--timeout", "100ms")
         assert done.exit_code == 6 and "give share=True there" in done.stderr
+        done = run(str(stopped), "watch", "--timeout", "100ms")
+        assert done.exit_code == 6 and "a program has opened" in done.stderr and "share=True" in done.stderr
     monkeypatch.setattr("replidict.command.local_node.user_id", lambda: -1)
     done = run(str(stopped), "keys")
     assert done.exit_code == 7 and "sudo -u" in done.stderr
