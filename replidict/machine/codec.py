@@ -382,7 +382,7 @@ def _wire(value: Any, most: int) -> Any:
                     leaf = _wire_leaf(part, kind)
                     wired.append(leaf)
                     if leaf is not part or kind is str:
-                        size += len(leaf.data if type(leaf) is Ext else leaf)
+                        size += len(part if leaf is part else leaf.data)
                         if size > most:
                             raise Oversized(size)
             else:
