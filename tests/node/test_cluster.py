@@ -33,6 +33,7 @@ from tests.support.clusters import (
     wait_for_leader,
     wait_until,
 )
+from tests.support.internals import copy_of
 
 
 @pytest.fixture(scope="module")
@@ -211,6 +212,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     back = stack.enter_context(open_member(tmp_path, addresses, number, **how))
     if share:  # opening starts a node process, which may take longer than the reads should wait
         back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=1.0))
+        wait_until(lambda: not back.wait_ready(0) and copy_of(back).link.accepted, "it has attached")
     reads: list[Callable[[], object]] = [
         lambda: back["a"], lambda: back.get("a"), lambda: back.get("a", timeout=0.1), lambda: "a" in back,
         lambda: back.versioned("a"), lambda: len(back), lambda: list(back), lambda: list(back.items()), back.snapshot,
