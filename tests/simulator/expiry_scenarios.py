@@ -8,6 +8,7 @@ from replidict.copy.reads import Read
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.coordination import PIECE
+from replidict.storage import last_run
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_watches import LEASED
@@ -83,6 +84,8 @@ def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = Tru
         machine.start()
     first = a_leader(cluster)
     boot_id = ahead.boot_id
+    record = ahead.directory / last_run.NAME
+    recorded = record.read_bytes()
     ahead.boot_id = boot_id if records else None
     ahead.start()
     a_leader(cluster)
@@ -93,6 +96,8 @@ def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = Tru
     if restarts:
         ahead.crash()
         ahead.boot_id = boot_id
+        if not records:
+            record.write_bytes(recorded)  # an older release leaves the file as it is
         ahead.start()
     third.start()
     assert a_leader(cluster) is ahead
