@@ -4,7 +4,7 @@ All of its state is in one dict. So a host can continue what was begun on anothe
 
 Start it on each host, with the arguments of the dict there:
 
-    export SERVICE='{"path": "data", "address": "10.0.0.1:7000", "peers": ["10.0.0.2:7000", "10.0.0.3:7000"]}'
+    export SERVICE='{"path": "data", "address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"]}'
     uvicorn examples.notes_service:app
 
 Add the credentials of the network, because the hosts are different machines. With `"share": true`, a host can have

@@ -3,7 +3,7 @@ a job that runs in one worker at a time.
 
 Start it on each host, with the arguments of the dict there. They are the same for all workers of a host:
 
-    export SERVICE='{"path": "data", "address": "10.0.0.1:7000", "peers": ["10.0.0.2:7000", "10.0.0.3:7000"]}'
+    export SERVICE='{"path": "data", "address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"]}'
     uvicorn --workers 4 examples.web_service:app
 
 Add the credentials of the network, because the hosts are different machines.

@@ -380,7 +380,7 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
         problem = "it must be one that the peers can call; all addresses at once are for listen="
     if problem:
         shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
-        raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7000' or '[::1]:7000'")
+        raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7400' or '[::1]:7400'")
     return host, int(digits)
 
 

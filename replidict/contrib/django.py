@@ -104,7 +104,7 @@ class ReplidictCache(BaseCache):
             "default": {
                 "BACKEND": "replidict.contrib.django.ReplidictCache",
                 "LOCATION": "/var/lib/site/cache",
-                "OPTIONS": {"address": "10.0.0.1:7000", "peers": ["10.0.0.2:7000", "10.0.0.3:7000"], "secret": SECRET},
+                "OPTIONS": {"address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"], "secret": SECRET},
             }
         }
     """

@@ -170,7 +170,7 @@ def founders_of(address: str | None, peers: Strings) -> list[str]:
     used on all founders."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ValueError(
-            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7000', '10.0.0.3:7000']; a node that "
+            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']; a node that "
             "has none founds a cluster of its own: leave peers= out, or give []"
         )
     listed = list(peers)
