@@ -250,7 +250,8 @@ def named(keys: Sequence[Hashable]) -> str:
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
 MEASURE_EVERY = 32 * 1024 * 1024
-"""After how many bytes of writes an unfinished transaction is measured, so that it cannot use up the memory."""
+"""After how many bytes of writes an unfinished transaction is measured, so that it cannot use up the memory. Until
+its body ends, it may also exceed its limit by this much, because the body can still replace or remove its writes."""
 
 WRITE_BYTES = 200
 """Roughly the memory that a write takes, without its value."""
@@ -304,9 +305,14 @@ class TransactionState:
     def note_growth(self, value: bytes) -> None:
         """Note that the body has added a write. Raises `EncodingError` if the transaction has become far too large."""
         self._unmeasured_bytes += len(value) + WRITE_BYTES
-        if self._unmeasured_bytes > MEASURE_EVERY:
-            self._unmeasured_bytes = 0
-            self.command().operation()
+        if self._unmeasured_bytes <= MEASURE_EVERY:
+            return
+        self._unmeasured_bytes = 0
+        commit = self.command()
+        held = sum(WRITE_BYTES + sum(map(len, write.stored_values())) for write in commit.writes)
+        options = self.keyspace.options
+        if held > options.max_command_bytes + options.max_value_bytes + MEASURE_EVERY:
+            commit.operation()
 
     def finish_body(self) -> None:
         """Store the values that the body has changed in place, or warn of them. Call this when it has returned."""

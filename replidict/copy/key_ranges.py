@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
 from itertools import chain, islice
 from threading import get_ident
 from typing import Any, TypeAlias, TypeVar
@@ -183,43 +182,49 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item
 
 class FrozenPart(Mapping[Hashable, Item]):
     """A large sub-dict as it was at one moment. Its first and its last key are at hand, so that a program can take the
-    items one by one. The others are listed when they are needed."""
+    items one by one. The others are listed when they are needed. That ends the view, which collects changes."""
 
     def __init__(self, view: FrozenView, prefix: str, ends: Ends) -> None:
-        self._view = view
+        self._view: FrozenView | None = view
         self._prefix = prefix
         self._ends = ends
+        self._listed: dict[Hashable, Item] = {}  # filled before `_view` becomes None
 
-    @cached_property
-    def _listed(self) -> dict[Hashable, Item]:
-        # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
-        remaining = self._ends.order.keys.copy()
-        changed = [self._prefix + key for key in self.changed_keys()]
-        return _look_up(self._prefix, chain(remaining, changed), self._view.get)
+    def _list(self) -> dict[Hashable, Item]:
+        if (view := self._view) is not None:
+            # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
+            remaining = self._ends.order.keys.copy()
+            changed = KeyRange(self._prefix).among(view.changed_keys())
+            self._listed = _look_up(self._prefix, chain(remaining, changed), view.get)
+            self._view = None
+        return self._listed
 
     def changed_keys(self) -> list[str]:
-        """Return the keys that have changed since that moment."""
-        changed = KeyRange(self._prefix).among(self._view.changed_keys())
+        """Return the keys that may have changed since that moment."""
+        if (view := self._view) is None:
+            return KeyRange("").among(self._listed)
+        changed = KeyRange(self._prefix).among(view.changed_keys())
         return [key[len(self._prefix) :] for key in changed]
 
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
         """Yield all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
-        key = self._ends.last if backwards else self._ends.first
-        item = self._view.get(key)  # None if the key has expired
+        key = (self._ends.last if backwards else self._ends.first).removeprefix(self._prefix)
+        item = self.get(key)  # None if the key has expired
         if item is not None:
-            yield key[len(self._prefix) :], item
-        pairs = self._listed.items()
+            yield key, item
+        pairs = self._list().items()
         yield from islice(reversed(pairs) if backwards else pairs, int(item is not None), None)
 
     @override
     def __getitem__(self, key: Hashable) -> Item:
         if not isinstance(key, str):
             raise KeyError(key)
-        return self._view[self._prefix + key]
+        view = self._view
+        return self._listed[key] if view is None else view[self._prefix + key]
 
     @override
     def __len__(self) -> int:
-        return len(self._listed)
+        return len(self._list())
 
     @override
     def __iter__(self) -> Iterator[Hashable]:

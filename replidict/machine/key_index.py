@@ -10,12 +10,14 @@ Rules:
    map then builds the index itself, a few keys for each such transaction (see `KeyIndex.advance`).
 4. For a large sub-dict or stream that has been read, the index also keeps what the next read needs: its insertion
    order, or its number of entries.
+5. Ctrl-C can interrupt a reader halfway through an update. The index is then no longer `filled`, so it is built anew.
 """
 
 from __future__ import annotations
 
 import heapq
 import threading
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from itertools import islice
@@ -77,8 +79,8 @@ class InsertionOrder:
 
     def _insert(self, position: int, key: str) -> None:
         at = len(self.keys)
-        while at and self._positions[at - 1] > position:  # rare: the map had changed further than the index
-            at -= 1
+        if at and self._positions[-1] > position:  # the key was hidden, or the map had changed further than the index
+            at = bisect_right(self._positions, position)
         if not at or self._positions[at - 1] != position:
             self._positions.insert(at, position)
             self.keys.insert(at, key)
@@ -222,13 +224,20 @@ class KeyIndex:
         if not self._reading.acquire(timeout=timeout):
             return None
         try:
-            while self._queue and most != 0:
-                self._update(*self._queue[0])
-                self._queue.popleft()
-                most = most and most - 1
+            if not self.filled:
+                return None
+            self._catch_up(len(self._queue) if most is None else min(most, len(self._queue)))
             return read()
         finally:
             self._reading.release()
+
+    def _catch_up(self, count: int) -> None:
+        try:
+            for _ in range(count):
+                self._update(*self._queue.popleft())
+        except BaseException:
+            self.filled = False  # rule 5
+            raise
 
     def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
         keys: SortedList[Any] = self._texts if type(key) is str else self._others

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import threading
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any
 from unittest import mock
@@ -23,6 +26,7 @@ from replidict.machine.queues import key_of, number_in
 from replidict.machine.state_machine import LoadedState, StateMachine
 from tests.support.clusters import Dict, wait_until
 from tests.support.internals import copy_of
+from tests.support.line_interrupts import interrupted
 from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put
 
@@ -366,3 +370,52 @@ def test_the_few_keys_under_a_prefix_are_those_that_a_scan_finds(operations: lis
         for operation in operations:
             do(machine, operation)
             assert machine.keys_under("a") == KeyRange("a").among(machine.items)
+
+
+def _with_entries(count: int) -> StateMachine:
+    return holding(*(put(key_of("s", number), 0) for number in range(1, count + 1)))
+
+
+def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C may come at any line, while the reader brings the index up to date."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+
+    def read(machine: StateMachine) -> tuple[int, list[Any]]:
+        return count_entries(machine, "s"), [f"s{key}" for key in items_under(machine, "s")]
+
+    for point in itertools.count():
+        machine = _with_entries(3)
+        read(machine)
+        do(machine, put(key_of("s", 4), 0))
+        if not interrupted(point, partial(read, machine)):
+            break
+        assert read(machine) == (4, list(machine.items))
+
+
+def test_a_loop_over_a_large_sub_dict_does_not_collect_later_changes() -> None:
+    """Otherwise a slow loop would keep the old value of every key in the dict that changes meanwhile."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    keys = iter(items_under(machine, "s"))
+    next(keys)
+    next(keys)
+    do(machine, cmd.DeletePrefix("s"))
+    assert not machine._views
+    assert len(list(keys)) == key_index.MANY_KEYS - 1
+
+
+def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a forked child, that thread would never finish."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    look_up = key_ranges._look_up
+    lengths = []
+
+    def list_meanwhile(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        other = threading.Thread(target=lambda: lengths.append(len(items_under(machine, "s"))))
+        other.start()
+        other.join(10)
+        assert lengths
+        return look_up(*arguments)
+
+    monkeypatch.setattr(key_ranges, "_look_up", list_meanwhile)
+    assert [len(items_under(machine, "s"))] == lengths

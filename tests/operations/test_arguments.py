@@ -309,3 +309,14 @@ def test_gigabytes_are_refused_before_they_are_built(d, name):
         tracemalloc.stop()
     assert peak < 200 * 2**20
     assert not d
+
+
+def test_a_transaction_may_exceed_the_limit_until_its_body_ends(d):
+    """Writes that the body replaces or takes back don't count, however many there were."""
+    with d.transaction() as t:
+        t["draft"] = bytes(2**20)
+        for _ in range(100):
+            t["scratch"] = bytes(2**20)
+        del t["scratch"]
+        t["draft"] = "final"
+    assert d == {"draft": "final"}
