@@ -84,7 +84,8 @@ def _relative(request: h11.Request) -> h11.Request:
 #
 # Rules:
 #
-# 1. A client that sends nothing, sends its request too slowly, or does not read its response is disconnected.
+# 1. A client that sends nothing, sends its request too slowly, or does not read its response is disconnected. An idle
+#    connection gets the whole keep-alive time even before its first request, because load balancers connect in advance.
 # 2. The number of connections is limited, so that the node has enough memory and file descriptors.
 # 3. A refused client gets an error response. The server then reads and discards any further data for a while.
 #    Closing a socket with unread data would reset the connection, and the response would be lost.
@@ -146,7 +147,7 @@ class LimitedConnection(H11Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
-        if self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]:  # a request begins
+        if self._is_idle:  # a request begins
             self._since = self.loop.time()
             self._dropped = 0
         if self._refused or (self._answered and self.conn.their_state is h11.SEND_BODY):
@@ -199,6 +200,11 @@ class LimitedConnection(H11Protocol):
         super().resume_writing()
 
     @property
+    def _is_idle(self) -> bool:
+        """Whether no request has begun to arrive."""
+        return self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]
+
+    @property
     def _answered(self) -> bool:
         return self.cycle is not None and self.cycle.response_complete
 
@@ -226,11 +232,13 @@ class LimitedConnection(H11Protocol):
             self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
         self._unsent = unsent
         waited = self.loop.time() - self._since
-        idle = self.timeout_keep_alive_task is not None and not self.conn.trailing_data[0]
         if unsent > 0:
             if waited > TAKING_SECONDS:
                 self._cut()
-        elif waited > HEAD_SECONDS and not idle and not self.transport.is_closing():
+        elif self._is_idle and not self._refused:
+            if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
+                self.transport.close()
+        elif waited > HEAD_SECONDS and not self.transport.is_closing():
             if self._refused or (self._answered and self.conn.their_state is not h11.IDLE):
                 self._cut()
             elif self.cycle is None or self._answered:

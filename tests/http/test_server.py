@@ -88,7 +88,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_slow_requests(hurried: None, d: Dict, port: int) -> None:
     """A client that does not finish the head or body of its request in time gets an error and is disconnected. Nothing
     is written."""
-    heads = [b"", b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
+    heads = [b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
     bodies = [put("/kv/k", b"abc", length=10), put("/kv/k", b"", "Expect: 100-continue", length=1)]
     with clients(port, [GET + b"GET", *heads, *bodies]) as slow:
         assert slow[0].problem() == "key-absent"
@@ -107,14 +107,25 @@ def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
 
 
 def test_idle_connections_stay(hurried: None, port: int) -> None:
-    """A connection that is idle between two requests is not treated as a slow one."""
-    with Client(port, GET) as idle:
-        assert idle.answer()[1]
+    """An idle connection is not treated as a slow one, even before its first request or after an early answer."""
+    with clients(port, [b"", GET, put("/unknown", length=1)]) as (unused, used, early):
+        assert used.answer()[1] and early.answer()[1]
+        early.send(b"x")
         for _ in range(2):
-            with Client(port) as slow:
+            with Client(port, b"G") as slow:
                 assert slow.problem() == "request-too-slow"  # the time limit has passed
-        idle.send(GET)
-        assert idle.answer()[0] == 404
+        for idle in (unused, used, early):
+            idle.send(GET)
+            assert idle.answer()[0] == 404
+
+
+def test_idle_connections_are_closed_in_the_end(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
+    """They get no response, which a load balancer could take for the answer to its next request."""
+    monkeypatch.setattr(server, "KEEP_ALIVE_SECONDS", 0.6)
+    with serving(d) as (port, _), Client(port) as unused, Client(port, GET) as used:
+        assert used.answer()[0] == 404
+        unused.ends()
+        used.ends()
 
 
 def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
