@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import linecache
 import math
 import re
 import sys
@@ -152,17 +153,17 @@ def network_of(
 def warn_of_address(path: object, address: str | None) -> None:
     """Warn a caller who seems to have passed the node's address, a URL or SQLite's `:memory:` as the directory."""
     if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
-        text = (
+        warn_caller(
             f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
             "always on disk. For a temporary one, give a tempfile.TemporaryDirectory(), or use replidict.testing"
         )
-        warnings.warn(text, UserWarning, stacklevel=3)
     if isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
-        text = "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
-        warnings.warn(text, UserWarning, stacklevel=3)
+        warn_caller(
+            "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
+        )
     if address is None and isinstance(path, str) and re.fullmatch(r"[^/\\]+:\d{2,5}", path) and not Path(path).exists():
         text = f"{path} is taken for a directory, of a dict on this machine alone: for a cluster, give address= as well"
-        warnings.warn(text, UserWarning, stacklevel=3)
+        warn_caller(text)
 
 
 def founders_of(address: str | None, peers: Strings) -> list[str]:
@@ -414,13 +415,21 @@ def in_commands(
     yield encoded[start:], size
 
 
+_CREDENTIALS = re.compile(r"""://\S*[?@]|\b(secret|token)["']?\s*[=:]""")
+
+
 def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning that points at the program's line, however deep the call is."""
+    """Issue a warning that points at the program's line, however deep the call is. Python prints that line, so one
+    that may have credentials is only named in the text."""
     frame = sys._getframe()
     level = 1
     while frame.f_back and is_library(frame):
         frame = frame.f_back
         level = level + 1
+    file = frame.f_code.co_filename
+    if _CREDENTIALS.search(linecache.getline(file, frame.f_lineno or 0)):
+        text = f"{text} ({file}, line {frame.f_lineno})"
+        level = 1
     warnings.warn(text, category, stacklevel=level)
 
 

@@ -1,5 +1,6 @@
 """The URL that all adapters accept, and the files with credentials. `test_tokens.py` connects each adapter by URL."""
 
+import runpy
 import traceback
 from dataclasses import asdict
 from inspect import signature
@@ -169,6 +170,24 @@ def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UserWarning, match="a URL is taken for the name of a folder"):
         ReplicatedDict("replidict:///data")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "ReplidictCache('replidict://?connect=127.0.0.1:1&prefix=a/&secret=HIDDEN', prefix='b/')",
+        "ReplidictCache(connect='127.0.0.1:1', secret='HIDDEN', pickle='no')",
+        "ReplicatedDict('replidict:///data?secret=HIDDEN').close()",
+    ],
+)
+def test_a_warning_does_not_print_a_line_with_credentials(tmp_path, monkeypatch, line):
+    """Python prints the line that a warning points at. The text names that line instead."""
+    monkeypatch.chdir(tmp_path)
+    program = tmp_path / "program.py"
+    program.write_text(line.replace("HIDDEN", HIDDEN))
+    with pytest.warns(UserWarning, match=r"program\.py, line 1") as caught:
+        runpy.run_path(str(program), globals())
+    assert str(program) not in [each.filename for each in caught]
 
 
 def test_a_url_and_a_directory_name_the_same_dict(tmp_path):
