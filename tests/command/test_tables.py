@@ -83,6 +83,7 @@ def create(script):
         "Exported,on,Monday\n\n" + CLEAN,
         "\n" + CLEAN.replace("\nC,", "\n\n,,\n  \nC,") + ",,\n\n",
         CLEAN.replace("\nC,", "\n\ufeffsku,name,note\nC,"),
+        'sku | name | note\n007 | Café | mild, fresh\nB   | 12" record | "two\nlines"\nC   | Mug  |\n',
         'sku, name, note\n007, Café, "mild, fresh"\nB, 12" record, "two\nlines"\nC, Mug,\n',
     ],
 )
@@ -98,6 +99,11 @@ def test_every_cell_is_read_back(cells, separator):
     text = io.StringIO()
     csv.writer(text, delimiter=separator).writerows([["a", "sku", "b, c"], [cells[0], "k", cells[1]]])
     assert read(text.getvalue()) == {"k": {"a": cells[0], "b, c": cells[1]}}
+
+
+def test_a_space_within_a_name_says_nothing_of_the_cells():
+    """Only spaces around the header's separators do."""
+    assert read('sku,"price, net"\na, 3\n') == {"a": {"price, net": " 3"}}
 
 
 def test_a_file_may_have_only_keys():
@@ -120,7 +126,8 @@ def test_a_file_may_have_only_keys():
         (CLEAN + "D,Pot, blue,\n", "line 6: this row has 4 cells, but the rows above have 3"),
         (CLEAN + " ,Pot,\n", "line 6: the key is missing"),
         (CLEAN + 'D,Pot,"open\nE,Pan,\n', "line 6: a quote is not closed"),
-        (CLEAN.encode("cp1252"), "line 2: .* is not UTF-8: save the file as UTF-8"),
+        (CLEAN.encode("cp1252"), "line 2: .* is not UTF-8: .*CSV UTF-8.*iconv -f cp1252"),
+        ("€,sku\n".encode("cp1252"), "line 1: .* is not UTF-8"),
         (b"SQLite format 3\0", "pass --table NAME"),
     ],
 )

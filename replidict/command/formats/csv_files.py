@@ -7,7 +7,8 @@ Rules:
 2. Rows above the header are a title. If one of them could also be a row of data, the file is refused.
 3. Empty rows, empty columns without a name, and repetitions of the header are left out.
 4. All rows must have the same number of cells. Otherwise a separator without quotes may have shifted some of them.
-5. Cells stay as they are. But if the header has a space after each separator, such spaces are not part of any cell.
+5. Cells stay as they are. But if the header has a space after or before each separator, such spaces are not part of
+   any cell.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ HEADER_WITHIN = 100
 """The header must be within this many lines."""
 
 _DECLARATION = re.compile(r'"?sep=([^\w"])"?[,;\t ]*', re.IGNORECASE)
+_QUOTED = re.compile(r'"[^"]*"')
 _EXTRA = " extra"
 """Where sqlite-utils puts cells beyond the last column. No name in a `_Row` begins with a space."""
 
@@ -171,7 +173,7 @@ def _parsed(lines: Iterator[str], header: _Row, names: list[str]) -> Iterator[tu
 
     class Dialect(csv.excel):
         delimiter = header.separator
-        skipinitialspace = _has_spaces(header)
+        skipinitialspace = _has_spaces(header, f"{header.separator} ")
         strict = True
 
     first = io.StringIO()
@@ -187,9 +189,9 @@ def _parsed(lines: Iterator[str], header: _Row, names: list[str]) -> Iterator[tu
         raise InvalidFile(f"a quote is not closed, or a cell is too long ({error}): {advice}", file.row_line) from error
 
 
-def _has_spaces(header: _Row) -> bool:
-    """Whether a space follows each separator (rule 5)."""
-    spaces = header.text.count(f"{header.separator} ")
+def _has_spaces(header: _Row, spaced: str) -> bool:
+    """Whether each separator is written as `spaced`, which has a space on one side of it (rule 5)."""
+    spaces = _QUOTED.sub("name", header.text).count(spaced)
     return header.separator != " " and 0 < len(header.filled) - 1 <= spaces
 
 
@@ -200,6 +202,7 @@ def _entries(lines: Iterator[str], header: _Row, key: str) -> Iterator[FileEntry
     unnamed = {f" {number}": number for number, name in enumerate(names, 1) if not name}
     for name, number in unnamed.items():
         names[number - 1] = name
+    is_padded = _has_spaces(header, f" {header.separator}")
     width = 0
     for line, row in _parsed(lines, header, names):
         extra = row.pop(_EXTRA, [])
@@ -216,7 +219,8 @@ def _entries(lines: Iterator[str], header: _Row, key: str) -> Iterator[FileEntry
                 raise InvalidFile(f"column {number} has a value, but no name: give it one on line {header.line}", line)
         if not row[key].strip():
             raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", line)
-        yield FileEntry(line, row.pop(key), row)
+        values = {name: cell.rstrip(" ") for name, cell in row.items()} if is_padded else row
+        yield FileEntry(line, values.pop(key), values)
 
 
 def _is_repeated(header: _Row, cells: list[str]) -> bool:

@@ -21,7 +21,7 @@ CHUNK = 64 * 1024
 _CONVERT = "save what is in it as JSON, TOML or CSV"
 _BINARY = {
     b"SQLite format 3": "an SQLite database: pass --table NAME and --key COLUMN",
-    b"\x80": f"a pickle: {_CONVERT}",
+    **dict.fromkeys([b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05"], f"a pickle: {_CONVERT}"),
     b"\x1f\x8b": "a file compressed with gzip: unpack it first",
     b"PK\x03\x04": f"a ZIP file or a spreadsheet: {_CONVERT}",
     b"\xd0\xcf\x11\xe0": f"a file of Microsoft Office: {_CONVERT}",
@@ -29,6 +29,11 @@ _BINARY = {
 }
 """Binary files that users may try to import by mistake. Maps the first bytes of such a file to what it is, and
 what to do."""
+
+_SAVE_AS_UTF8 = (
+    'save the file as UTF-8, because it does not say which encoding it has. In Excel, choose Save As and the type "CSV '
+    'UTF-8". Or convert it, for instance from Western European Windows: iconv -f cp1252 -t utf-8 FILE > NEW_FILE'
+)
 
 _NOT_TEXT = re.compile(r"[\0\ud800-\udfff]")
 
@@ -83,7 +88,7 @@ def read_chunks(file: IO[bytes]) -> Iterator[str]:
             if found[0] == "\0":
                 raise InvalidFile("it has a null byte, so the file is binary or damaged", lines + line)
             quoted = brief(text.split("\n")[line - 1].strip())
-            raise InvalidFile(f"{quoted} is not UTF-8: save the file as UTF-8", lines + line)
+            raise InvalidFile(f"{quoted} is not UTF-8: {_SAVE_AS_UTF8}", lines + line)
         lines += text.count("\n")
         yield text
         if at_end:
