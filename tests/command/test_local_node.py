@@ -192,6 +192,11 @@ def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest)
     assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
 
 
+def test_a_command_takes_a_url_whose_archive_has_a_token(stopped):
+    """That token is the archive's own."""
+    assert out(f"replidict://{stopped}?archive=gcs://bucket/dict?token=anon", "get", "k").strip() == "v"
+
+
 @pytest.mark.filterwarnings("default:.*replidict's URL")
 def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
     """That includes an option that is repeated."""
