@@ -41,6 +41,7 @@ from replidict.contrib.celery.site import (
     MaybeSent,
     MessageTooLarge,
     Site,
+    is_in_task,
     logger,
 )
 from replidict.contrib.celery.unused_settings import warn_of_unused
@@ -278,7 +279,7 @@ class ReplidictChannel(virtual.Channel):
         try:
             self._site.call(send)
         except ClusterUnavailable as error:
-            if exchange.startswith("reply.") or is_in_consumer.get():
+            if exchange.startswith("reply.") or (is_in_consumer.get() and not is_in_task()):
                 raise
             # kombu would retry a connection error for ever.
             raise OperationalError(f"the control command may not have reached the workers: {error}") from error

@@ -396,13 +396,15 @@ def test_control_calls_end_in_an_outage(url, monkeypatch, command):
         call()
 
 
-def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypatch):
-    """It would die of any other error."""
+@pytest.mark.parametrize(("in_task", "error"), [(False, ConnectionError), (True, OperationalError)])
+def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypatch, in_task, error):
+    """It would die of any other error. But a task that runs within its loop must not retry for ever."""
+    monkeypatch.setattr("replidict.contrib.celery.channel.is_in_task", lambda: in_task)
     consumer = Mock(start=partial(send, connection, "", "hello", exchange="celery.pidbox"))
     ConsumerStep(consumer)
     connection.connect()
     monkeypatch.setattr(ReplicatedDict, "barrier", Mock(side_effect=NotCommitted("no majority")))
-    with pytest.raises(connection.connection_errors):
+    with pytest.raises(error):
         consumer.start()
 
 
