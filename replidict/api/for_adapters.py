@@ -52,6 +52,9 @@ from replidict.version import OLDEST
 ANNOUNCED_MAX = 1000
 """While this many writes are queued, `announce` drops the values for which nobody waits."""
 
+DEFERRED_MAX = 10_000
+"""While this many writes are queued, `delete_later` adds no more."""
+
 REQUEST_BYTES = 512 * 1024
 """A lookup is split into several requests if its keys are larger than this."""
 
@@ -399,6 +402,16 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
         core.run(Waiter.write, prepared, core.timeout)
     elif core.copy.proposals.queued < ANNOUNCED_MAX:
         core.copy.proposals.submit(Write(prepared.operation, prepared.size, do_nothing))
+
+
+def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
+    """Remove keys as soon as the cluster takes writes, and before this process's later writes and linearizable reads.
+    Never blocks. Nothing is removed if the dict is closed first."""
+    proposals = d._core.copy.proposals
+    for encoded in map(d._core.keyspace.encode, keys):
+        if proposals.queued < DEFERRED_MAX:
+            proposals.submit(Write(cmd.Delete(encoded), len(encoded), do_nothing))
+            proposals.doubt = object()  # so that a linearizable read waits for it
 
 
 class NewValues:

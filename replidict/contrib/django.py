@@ -239,11 +239,15 @@ class ReplidictCache(BaseCache):
         keys = {self.make_and_validate_key(key, version): key for key in data}
         values = {made: data[key] for made, key in keys.items()}
         sessions = {made for made, key in keys.items() if _has_no_other_copy(key)}
-        if (ttl := self._ttl(timeout)) != 0:
-            self._make_room(keys)
+        ttl = self._ttl(timeout)
+
+        def make_room() -> None:
+            if ttl != 0:
+                self._make_room(keys)
+
         with self._refusing:
             failed = replace_entries(
-                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions, make_room
             )
         return [key for made, key in keys.items() if made in failed]
 

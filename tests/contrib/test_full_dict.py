@@ -6,12 +6,13 @@ from dataclasses import replace
 from datetime import date
 from enum import StrEnum
 from http import HTTPStatus
+from unittest.mock import Mock
 
 import pytest
 from django.conf import global_settings
 from django.utils.safestring import mark_safe
 
-from replidict import DictFull, EncodingError, ReplicatedDict
+from replidict import DictFull, EncodingError, NotCommitted, ReplicatedDict
 from replidict.contrib import entries
 from replidict.contrib.cachelib import ReplidictCache
 from tests.support.adapters import django_cache
@@ -100,6 +101,19 @@ def test_a_value_that_cannot_be_encoded_removes_the_outdated_ones(small, make, p
     with pytest.raises((EncodingError, TypeError)):
         cache.set_many({"a": 2, "b": (each for each in "no pickle")})
     assert [*map(cache.get, "ab")] == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("make", "session"), [(django_cache, "django.contrib.sessions.cacheid"), (ReplidictCache, "session:id")]
+)
+def test_a_write_that_fails_in_an_outage_removes_the_outdated_value_later(small, monkeypatch, make, session):
+    """Otherwise, a caller that only logs the error would serve it once the cluster is back. A session stays."""
+    cache = make(small)
+    cache.set_many({"a": 1, session: 1})
+    monkeypatch.setattr(entries.TimedEntries, "store", Mock(side_effect=NotCommitted("no majority")))
+    with pytest.raises(NotCommitted):
+        cache.set_many({session: 2, "a": 2})
+    assert [*map(cache.get, ["a", session])] == [None, 1]
 
 
 @pytest.mark.parametrize(
