@@ -361,7 +361,9 @@ class Proposals:
 
     def recall(self, write: Write | None) -> bool:
         """Drop a write if it was never sent, and return True. Otherwise the caller must undo it with another write."""
-        return write is not None and not write.sent and self._abandon(write)
+        if write is None or write.sent:
+            return False
+        return self._abandon(write)
 
     def _abandon(self, write: Write) -> bool:
         """Mark a write as abandoned, and remove it from the queue. Returns True if it was never sent."""
@@ -509,10 +511,11 @@ class Proposals:
 
     def _close_later(self, session: int, *, first: bool) -> None:
         """Close a session that this process won't use, without waiting for that."""
-        if self._level.current >= cmd.CloseSession.level:  # otherwise the write would hold up those behind it
-            write = Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done=lambda: None)
-            with suppress(ReplidictError):  # raised if the node has stopped
-                self.submit(write, first=first, is_call=False)
+        if self._level.current < cmd.CloseSession.level:
+            return  # the write would wait for the feature level to rise, and hold up those behind it
+        write = Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done=lambda: None)
+        with suppress(ReplidictError):  # raised if the node has stopped
+            self.submit(write, first=first, is_call=False)
 
     def in_flight(self) -> InFlight | None:
         """Describe the batches that are not confirmed yet, if there are any."""
@@ -615,12 +618,13 @@ class Proposals:
                 return self._begin_batch(writes)
 
             # The disk or the memory is full, so writes that store values must wait, or are refused (rule 6).
+            # If only the memory is full, small values are still accepted.
             largest = self.largest_write if has_room else 0
-            if any(_stores_more(write, largest) for write in writes) and self._waits_for_room(writes[0]):
-                ahead = self._before_first_value(writes, largest)
-                self._put_back(writes[len(ahead) :])
-                return self._begin_batch(ahead) if ahead else None
-            if writes := self._without_values(writes, largest):
+            needs_room = any(_stores_more(write, largest) for write in writes)
+            if needs_room and self._waits_for_room(writes[0]):
+                return self._batch_before_first_value(writes, largest)
+            writes = self._without_values(writes, largest)
+            if writes:
                 return self._begin_batch(writes)
 
     def _has_room_for_values(self, writes: list[Write], size: int) -> bool:
@@ -638,13 +642,17 @@ class Proposals:
             return False
         return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
 
-    @staticmethod
-    def _before_first_value(writes: list[Write], largest: int) -> list[Write]:
-        """Return the writes that need not wait for room, such as the renewal of a lease."""
-        first = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
-        if writes[first].before is not None:  # the two must stay in one batch
-            first -= 1
-        return writes[:first]
+    def _batch_before_first_value(self, writes: list[Write], largest: int) -> _Batch | None:
+        """Find the first write that stores a value and exceeds `largest` bytes. Put it and all later ones back in the
+        queue, to wait for room. Return a batch of the earlier ones, such as the renewal of a lease, if there are any.
+        """
+        first_waiting = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
+        if writes[first_waiting].before is not None:
+            first_waiting -= 1  # the previous write is its `before`, which must be in the same batch
+        self._put_back(writes[first_waiting:])
+        if first_waiting == 0:
+            return None
+        return self._begin_batch(writes[:first_waiting])
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
         """Create the next batch. If memory runs out, refuse the writes instead."""
@@ -809,8 +817,11 @@ class Proposals:
             self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
         else:
             del self._in_flight[outcome.sequence]
-            if len(results) < len(batch.writes) and not self._refuse_left_out(batch, results):
-                return
+            if len(results) < len(batch.writes):  # the node has left out operations
+                self._refuse_values_left_out(batch, results)
+                if len(results) < len(batch.writes):  # it leaves out all those of an oversized batch (see `Forwarding`)
+                    self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+                    return
             if batch.writes:
                 self._statistics.count(len(batch.writes), batch.writes[0].since)
             self._unacknowledged += results
@@ -823,19 +834,14 @@ class Proposals:
             if self._queue:
                 self._note_backlog(batch)
 
-    def _refuse_left_out(self, batch: _Batch, results: list[cmd.Result]) -> bool:
-        """Refuse the writes that the node has left out of a batch. Returns whether `results` are those of the others.
-
-        If other processes that share the node have filled the disk, it leaves out the operations that store values (see
-        `AttachedProcesses`). If the batch was too large, it leaves out all operations (see `Forwarding`).
-        """
+    def _refuse_values_left_out(self, batch: _Batch, results: list[cmd.Result]) -> None:
+        """If a batch has too few results because the disk was full, refuse its writes that store values, and remove
+        them from the batch. The node leaves those out if other processes have filled its disk (see
+        `AttachedProcesses`)."""
+        # An oversized batch has no results at all. So if there are some, the disk was the cause.
         was_disk_full = bool(results) or not self._consensus.forwarding.has_room(self._options.max_frame_bytes)
         if was_disk_full:
             batch.writes = self._without_values(batch.writes, largest=0)
-        if len(results) < len(batch.writes):
-            self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
-            return False
-        return True
 
     def on_session_ended(self) -> None:
         """Start a new session after the current one has been closed, for instance as the least recently used.

@@ -297,9 +297,11 @@ class RaftNode(DictCopy, EngineListener):
         return None if token is None else token.verifier
 
     def _log_token_news(self) -> None:
-        """Log the tokens that were created or have ended, unless this node is replaying what its last run logged."""
+        """Log the tokens that were created or have ended, unless the node's last run has logged them already."""
         news = self.machine.coordination.tokens.news
-        if self.is_readable or self.is_unconfirmed:
+        # While a restarted node replays its log, its copy is neither readable nor merely waiting to be confirmed.
+        has_replayed_log = self.is_readable or self.is_unconfirmed
+        if has_replayed_log:
             for line in news:
                 logger.info("%s: %s", self.engine.address, line)
         news.clear()
@@ -331,7 +333,8 @@ class RaftNode(DictCopy, EngineListener):
         self._catch_up_if_only_voter()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
-        if state.last_applied >= max(self.store.member.joined_at, 1):
+        first_index_with_data = max(self.store.member.joined_at, 1)  # `joined_at` is 0 for a founder
+        if state.last_applied >= first_index_with_data:
             self.loaded_at = 0
         if self._is_only_voter():
             self.confirmed_at = state.last_applied
@@ -399,7 +402,8 @@ class RaftNode(DictCopy, EngineListener):
     @property
     @override
     def lacks_data(self) -> bool:
-        """A founder with `peers=` is exempt, because a program may read it before it starts the other founders."""
+        """Whether this new member has yet to get the cluster's data. A founder with `peers=` never lacks data, because
+        a program may read it before it starts the other founders."""
         discovers = bool(self._settings.voter_count)
         return self.loaded_at is None and (discovers or self.store.member.joined_at > 0)
 
@@ -417,12 +421,11 @@ class RaftNode(DictCopy, EngineListener):
     def _is_as_new(self) -> bool:
         """Whether this copy includes everything that readers may have seen before this node was started."""
         if self.last_repair.is_loading and self.loaded_at is None:
-            return False
-        return (
-            self.engine.state.last_applied >= self._may_have_shown
-            or self.engine.read_index.fresh_as_of > -inf
-            or self.reads.ready
-        )
+            return False  # a repair has emptied the copy, and the data is not back yet
+        if self.engine.state.last_applied >= self._may_have_shown:
+            return True
+        # The rest of the log doesn't matter if the copy has been up to date at some time since the start.
+        return self.engine.read_index.fresh_as_of > -inf or self.reads.ready
 
     def _has_received_data(self) -> bool:
         """Whether this copy includes what the cluster had when this node joined, or when it last heard from the leader.
@@ -431,7 +434,8 @@ class RaftNode(DictCopy, EngineListener):
         has_applied_its_admission = 0 < self.store.member.joined_at <= state.last_applied
         if has_applied_its_admission or self.reads.ready:
             return True
-        if state.term == 0 or state.log.term_at(state.last_applied) != state.term:
+        has_applied_in_term = state.term > 0 and state.log.term_at(state.last_applied) == state.term
+        if not has_applied_in_term:
             return False
         return state.is_leader or state.last_applied >= self.engine.follower.leader_commit
 
@@ -676,8 +680,14 @@ class RaftNode(DictCopy, EngineListener):
         return why_no_leader(self.engine, self.founder_check, self._settings.given_peers)
 
     def status_for(self, release: Release, status: Status) -> Status:
-        """Return a status of this node as a command or program of that release understands it."""
-        if release.version in MISREADS_WAITING_FOR and status.cluster_id and not has_lost_directory(self.engine):
+        """Return a status of this node as a command or program of that release understands it.
+
+        Older releases take any `waiting_for` to mean that the node is not a member yet. So a member hides it from them.
+        """
+        if release.version not in MISREADS_WAITING_FOR:
+            return status
+        is_member = bool(status.cluster_id) and not has_lost_directory(self.engine)
+        if is_member:
             return replace(status, waiting_for=None)
         return status
 

@@ -121,6 +121,8 @@ class Addresses:
     def refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why the node with this id, whose log ends at `last_index`, is refused at this address, or None."""
         known = self._state.store.member.pins.acknowledged.get(node_id)
-        if known is None or known.address == address or known.index <= last_index:
-            return None
+        if known is None or known.address == address:
+            return None  # only a member that has moved is checked (rule 3)
+        if last_index >= known.index:
+            return None  # it still has all that it has acknowledged
         return f"at {known.address} it had stored the log up to entry {known.index}, and now that ends at {last_index}"

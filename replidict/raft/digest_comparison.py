@@ -20,6 +20,7 @@ from collections.abc import Callable
 from math import inf
 
 from replidict.protocol.peer_messages import DigestAt
+from replidict.raft.configurations import MemberSet
 from replidict.raft.divergence import stop_diverged
 from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState
@@ -50,6 +51,13 @@ class _Comparison:
     def is_disputed(self) -> bool:
         """Whether the digests differ, and no majority agrees."""
         return self.agreed is None and len(set(self.digests.values())) > 1
+
+    def find_agreed(self, members: MemberSet) -> None:
+        """Set `agreed` if a majority of the voters have reported the same digest."""
+        for digest in set(self.digests.values()):
+            holders = [who for who, theirs in self.digests.items() if theirs == digest]
+            if members.is_majority(holders):
+                self.agreed = digest
 
 
 class DigestComparison:
@@ -171,9 +179,12 @@ class DigestComparison:
     def on_peer_digest(self, peer: Peer, reported: DigestAt) -> None:
         """Leader: record the digest that a peer has reported. Raises `StorageError` if a majority has a different
         digest than this node."""
-        if reported.index in self._comparisons and (peer.digest is None or reported.index >= peer.digest.index):
-            peer.digest = reported
-            self._record(reported.index, peer.address, reported.digest)
+        if reported.index not in self._comparisons:
+            return  # this node no longer remembers that comparison
+        if peer.digest is not None and reported.index < peer.digest.index:
+            return  # the peer has already answered a later one
+        peer.digest = reported
+        self._record(reported.index, peer.address, reported.digest)
 
     # -- both ---------------------------------------------------------------------------------------------------------
 
@@ -188,28 +199,32 @@ class DigestComparison:
             self._judge(index, comparison)
 
     def _judge(self, index: int, comparison: _Comparison) -> None:
-        """Find the majority's digest, stop if this node's is another one (rule 2), and note which members differ."""
+        """Stop if the majority has another digest than this node (rule 2). Otherwise note which members differ."""
         state = self._state
-        digests = comparison.digests
-        mine = digests[state.address]
-        for digest in set(digests.values()):
-            holders = [who for who, theirs in digests.items() if theirs == digest]
-            if state.members.is_majority(holders):
-                comparison.agreed = digest
-        agreed = comparison.agreed
-        if agreed is not None and agreed != mine:
-            self._stop(index, mine, agreed)
-        leader = state.leading_peer
-        matches_leader = leader is not None and digests.get(leader.address) == mine
-        if agreed is not None or matches_leader:
+        mine = comparison.digests[state.address]
+        comparison.find_agreed(state.members)
+        if comparison.agreed is not None and comparison.agreed != mine:
+            self._stop(index, mine, comparison.agreed)
+        if self._is_confirmed(mine, comparison):
             self._same_at = max(self._same_at, index)
-        for who, digest in digests.items():
+        self._note_differing(index, mine, comparison)
+
+    def _is_confirmed(self, mine: bytes, comparison: _Comparison) -> bool:
+        """Whether the majority or the leader has the same digest as this node."""
+        if comparison.agreed == mine:
+            return True
+        leader = self._state.leading_peer
+        return leader is not None and comparison.digests.get(leader.address) == mine
+
+    def _note_differing(self, index: int, mine: bytes, comparison: _Comparison) -> None:
+        """Update `differing`. If the majority has this node's digest, also log each member that has another one."""
+        for who, digest in comparison.digests.items():
             if digest == mine:
                 self.differing -= {who}
                 continue
             self.differing |= {who}
-            if agreed is not None:
-                state.warn(
+            if comparison.agreed == mine:
+                self._state.warn(
                     f"the digest of {who}",
                     f"{who} has diverged: its state at entry {index} of the log is not that of the majority. It stops "
                     "when it hears that. Keep its directory, which may have the only copy of some writes: see its log",

@@ -73,13 +73,13 @@ class Elections:
         self._level = level
         self._votes: set[str] = set()
         self._ballot: _Ballot | None = None  # what `_votes` were given for
-        self._heard_leader_at = -inf
-        self._led_at: float | None = None
+        self._heard_leader_at = -inf  # for one election timeout after this, votes are refused (rule 5)
+        self._led_at: float | None = None  # when this node last was the leader or heard from one
         self._abstain_until = -inf
         self.is_held_back = False
         """Set while this founder must not found its cluster. It is independent of `abstain`, so neither lifts the
         other."""
-        self._hurried_until = -inf
+        self._hurried_until = -inf  # see `_hurried`
         self._busy_at = -inf  # when this node was last too busy to read messages
         self._deadline = state.clock()  # of the election timer
         if not state.is_only_voter:
@@ -95,7 +95,8 @@ class Elections:
         return self._state.clock() < self._hurried_until
 
     def _restart_timer(self) -> None:
-        """Set the election timer to a random time between one and two timeouts from now (5.2)."""
+        """Set the election timer to a random time between one and two timeouts from now (5.2). Just after the leader
+        has crashed, the timeout is only one heartbeat interval (rule 5)."""
         state = self._state
         timeout = state.options.heartbeat if self._hurried else state.options.election_timeout
         self._deadline = state.clock() + timeout * (1 + state.rng.random())
@@ -377,18 +378,27 @@ class KeepAlive:
         """When the current step first reported long work. The node resets this at the start of each step."""
 
     def __call__(self) -> None:
-        """Send a sign of life, unless one was sent within the last half heartbeat."""
+        """Called again and again during long work. Starts this node's own timeouts over if the work has lasted long
+        (rule 2), and sends a sign of life every half heartbeat (rule 1)."""
         state = self._state
         now = state.clock()
-        self.busy_since = min(self.busy_since, now)
+        if now < self.busy_since:  # this is the first call in this step
+            self.busy_since = now
         if now - self.busy_since >= state.options.election_timeout / 2:
             self._elections.on_busy()
-        if now < self._due or state.store.member.pending:  # no message may carry a term that is not on disk
+        if now < self._due:
             return
+        if state.store.member.pending:
+            return  # no message may carry a term that is not on disk
         self._due = now + state.options.heartbeat / 2
+        self._send_sign_of_life(now)
+
+    def _send_sign_of_life(self, now: float) -> None:
+        """A leader announces itself to all peers. A follower sends its leader an empty acknowledgement."""
+        state = self._state
         if state.is_leader:
             for peer in list(state.peers.values()):
-                self._outbox.send(peer, ConfirmLeader(state.term, round=0))
+                self._outbox.send(peer, ConfirmLeader(state.term, round=0))  # round 0 confirms no read
         elif leader := state.leading_peer:
             room = state.store.file.space.room  # as last measured, because `has_room` might use the disk
             disk_full = room is not None and room <= 0
@@ -489,11 +499,12 @@ class Superseded:
             self._waiting_since = now
         self._notified_at = now
         self._elections.abstain(until=now + NOTICE_VALID)  # rule 3
-        if led_at is not None and now - led_at < timeout:
+        has_leader = led_at is not None and now - led_at < timeout
+        if has_leader:  # rule 1
             text = self._describe_two_clusters(notice)
             state.log_throttle.log("recoveries", now, text, logging.ERROR)
             raise ReplidictError(text)
-        if now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout:
+        if now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout:  # rule 2
             note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
             raise RemovedError(
                 f"{state.own_address} was left behind: it has stopped, and must not be opened any more. {note}"

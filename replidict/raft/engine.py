@@ -581,16 +581,17 @@ _ALWAYS_ROUTINE = {msg.CommitTo, msg.Propose, msg.LeaderConfirmed, msg.ReadIndex
 
 
 def _is_routine(message: msg.Message, peer: Peer, state: RaftState) -> bool:
-    """Whether a short step is enough after this message, which is not an `AppendReply`."""
+    """Whether this message is part of an ordinary write or read, so that a short step is enough after it. For an
+    `AppendReply`, see `Engine._plan_step_after_reply` instead."""
     if message.term != state.term:
         return False
     match message:
         case msg.AppendEntries():
             if peer.address != state.leader or not message.entries:
                 return False  # a new leader, or a heartbeat
-            return message.digest is None and message.agreed is None
+            return message.digest is None and message.agreed is None  # otherwise, there are digests to compare
         case msg.ConfirmLeader():
-            return peer.address == state.leader
+            return peer.address == state.leader  # otherwise, it announces a new leader
         case msg.ReadIndexReply():
-            return message.index is not None
+            return message.index is not None  # otherwise, the read has failed, and a retry must be scheduled
     return type(message) in _ALWAYS_ROUTINE

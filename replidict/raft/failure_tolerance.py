@@ -61,7 +61,7 @@ class FailureTolerance:
         return self._as_reported()
 
     def _count(self) -> int:
-        """Leader: count from the health of the voters."""
+        """Leader: return how many more voters can be lost, given which of them are healthy (rule 2)."""
         state = self._state
         healthy = {peer.address for peer in list(state.peers.values()) if self._is_healthy(peer)}
         if self._has_room:

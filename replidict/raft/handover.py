@@ -97,6 +97,7 @@ class Reason(Enum):
 
 
 _PRIORITIES = Reason.TIE_BREAKER, Reason.PRIORITY
+"""The reasons that come from `leader_priority`, and say nothing against the leader's health."""
 
 
 class Choice(NamedTuple):
@@ -114,9 +115,11 @@ def is_clearly_slower(delay: float, other: float) -> bool:
 
 
 def _candidates(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
-    """Leave out the tie-breakers, unless there is nobody else and the leader is one, too."""
-    regular = {address: each for address, each in others.items() if each.priority}
-    return regular if regular or own.priority else others
+    """Leave out the tie-breakers (priority 0), unless there is nobody else and the leader is one, too."""
+    regular = {address: each for address, each in others.items() if each.priority != 0}
+    if not regular and own.priority == 0:
+        return others
+    return regular
 
 
 def _fittest(candidates: Mapping[str, Fitness]) -> str:
@@ -135,7 +138,7 @@ def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
     best_linked = {address: each for address, each in candidates.items() if each.links == most_links}
     address = _fittest(best_linked)
     best = candidates[address]
-    if best.priority and not own.priority:
+    if own.priority == 0 and best.priority != 0:
         return Choice(address, Reason.TIE_BREAKER)
     if best.links > own.links:
         return Choice(address, Reason.REACH)
@@ -145,6 +148,15 @@ def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
     if best.priority > own.priority and not is_clearly_slower(1.5 * best.delay, own.delay):
         return Choice(address, Reason.PRIORITY)
     return None
+
+
+def _choose_for_links(own: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str]) -> Choice | None:
+    """Return the fittest of the voters that have proved to have faster links, or None if there is none (rule 6)."""
+    candidates = _candidates(own, others)
+    faster = {address: each for address, each in candidates.items() if address in better_linked}
+    if not faster:
+        return None
+    return Choice(_fittest(faster), Reason.SLOW_LINKS)
 
 
 class RecentCommits:
@@ -208,22 +220,33 @@ class HandoverJudge:
         """Return the transfer to begin now, if any. `others` are the voters that may be chosen, and `better_linked`
         those that have proved to have faster links. Call this every `CHECK_EVERY` seconds."""
         may_begin = now >= self._retry_at
-        faster = {address: each for address, each in _candidates(own, others).items() if address in better_linked}
-        if faster and may_begin:
-            return Choice(_fittest(faster), Reason.SLOW_LINKS)
+        choice = _choose_for_links(own, others, better_linked)
+        if choice is not None and may_begin:
+            return choice  # `SlowLinks` has already waited for this reason to last
         choice = choose(own, others)
         if choice is None:
             self.forget_reason()
             return None
-        if choice.reason is not self._reason:
-            self._reason = choice.reason
-            self._steady_at = now if choice.reason is Reason.TIE_BREAKER else now + STEADY
-        if now < self._steady_at or not may_begin:
+        self._note_reason(choice.reason, now)
+        is_steady = now >= self._steady_at
+        if not (is_steady and may_begin):
             return None
         if choice.reason is not Reason.SLOW:
             return choice
         why = self._why_slow(others[choice.address], gil_wait)
-        return None if why is None else choice._replace(details=why)
+        if why is None:
+            return None
+        return choice._replace(details=why)
+
+    def _note_reason(self, reason: Reason, now: float) -> None:
+        """If the reason differs from that of the last check, set the time until which it must hold (rule 3)."""
+        if reason is self._reason:
+            return
+        self._reason = reason
+        if reason is Reason.TIE_BREAKER:
+            self._steady_at = now
+        else:
+            self._steady_at = now + STEADY
 
     def _why_slow(self, other: Fitness, gil_wait: float) -> str | None:
         """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
@@ -231,7 +254,10 @@ class HandoverJudge:
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if commits.median <= GIL_WAITS * gil_wait:
             return f"other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
-        if commits.last_at >= self._steady_at and is_clearly_slower(commits.latest / commits.batching, other.delay):
+        if commits.last_at < self._steady_at:
+            return None  # the disk may have recovered since the last commit
+        seconds_per_small_commit = commits.latest / commits.batching
+        if is_clearly_slower(seconds_per_small_commit, other.delay):
             return f"its disk takes {commits.median * 1e3:.0f} ms to sync a write"
         return None
 
@@ -331,7 +357,7 @@ class Handover:
             self._losses = 0
         self._losses += 1
         if self._losses == 1:
-            self._demoted_until = now
+            self._demoted_until = now  # no demotion, but `FORGET_AFTER` counts from now
             return
         doublings = min(self._losses - 2, MOST_DOUBLINGS)
         seconds = REST * 2**doublings

@@ -32,10 +32,10 @@ class RoundTrip:
         self.round = inf  # the round of the message that is being timed
         self._sent_at = inf
         self._last: float | None = None
-        self.late_since: float | None = None
-        self.late_at = -inf
+        self.late_since: float | None = None  # when the present spell of late answers began
+        self.late_at = -inf  # when an answer was last late
         self.longest = 0.0  # since `late_since`
-        self.is_logged = False
+        self.is_logged = False  # whether that spell has been logged
 
     def start(self, number: int, now: float) -> None:
         """Time the first message of a round."""
@@ -173,16 +173,17 @@ class Peer:
         return self.fitness.priority
 
     def on_connected(self) -> None:
-        """Record a new connection."""
+        """Record a new connection, and forget what held only for the previous one."""
         self.connected = True
         self.connections += 1
         self.election_timeout = 0.0  # the peer will resend it; a restart may have changed its `Options`
+        # The search for duplicates of the peer's process starts over (see `raft.duplicates`).
         self.refused = []
         self.outlived = []
-        self.reconnected()
+        self.reconnected()  # resends the entries that may have been lost with the previous connection
 
     def on_disconnected(self) -> None:
-        """Record that the connection was lost."""
+        """Record that the connection was lost, and forget what was reported and measured over it."""
         self.connected = False
         self.report = None
         self.report_sent = None

@@ -275,9 +275,11 @@ class ReadIndex:
             self.lease_until = confirmed_at + self._lease_seconds()
 
     def _lease_seconds(self) -> float:
-        """Return for how long all voters ignore candidates after they have answered a round (rule 5)."""
+        """Return for how long the voters ignore candidates after they have answered a round (rule 5). That is the
+        shortest of their election timeouts, less a margin for clock drift. It is 0 while one of them is unknown."""
         state = self._state
         voters = state.members.voters
+        # A voter that has never connected has answered no round, so the lease doesn't rely on it.
         timeouts = [
             peer.election_timeout for peer in state.peers.values() if peer.address in voters and peer.connections
         ]

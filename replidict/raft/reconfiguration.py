@@ -181,8 +181,9 @@ class Reconfiguration:
         links: Links,
         on_newcomer: Callable[[str, str], str],
     ) -> None:
-        """`on_newcomer` is called with a member's name, and the id of a node that uses `discover` and asks to join at
-        that member's address. It returns why that node must ask again."""
+        """With `discover`, a new node may ask to join at the address of an existing member. Then
+        `on_newcomer(member_name, new_node_id)` is called to begin replacing that member. It returns the text that tells
+        the new node why it must ask again later."""
         self._on_newcomer = on_newcomer
         self._state = state
         self._outbox = outbox
@@ -499,11 +500,12 @@ class Reconfiguration:
         now = state.clock()
         progress = peer.progress
         has_finished = progress.match_index >= progress.catch_up_index
-        if has_finished and now - progress.catch_up_began >= state.options.election_timeout:
+        was_too_slow = now - progress.catch_up_began >= state.options.election_timeout
+        if has_finished and was_too_slow:  # begin the next round
             progress.catch_up_index = state.commit_index
             progress.catch_up_began = now
         if progress.match_index == 0 or progress.snapshot_sending is not None:
-            return False
+            return False  # it has acknowledged nothing yet, or is still getting a snapshot
         return progress.match_index >= progress.catch_up_index
 
     def settle(self) -> None:

@@ -539,7 +539,11 @@ class Forwarding:
         return not self._state.peers
 
     def send(self, command: bytes) -> bool:
-        """Send a command to the leader. Returns False if it was definitely not sent."""
+        """Send a command to the leader, which may be this node. Returns False if it was definitely not sent.
+
+        If the command is too large, an empty batch is sent instead. Its result tells the writer that nothing was
+        written (rule 3).
+        """
         state = self._state
         if len(command) > self._max_bytes:
             command = self._without_operations(command)

@@ -102,7 +102,9 @@ class SlowLinks:
             slowdown.next_trial_at = now + slowdown.pause
             slowdown.pause = min(2 * slowdown.pause, LONGEST_PAUSE)
             self._ask_for_trials(slowdown)
-        return slowdown.passed if now >= slowdown.began_at + LASTING else set()
+        if now < slowdown.began_at + LASTING:
+            return set()  # the slowdown may still pass by itself
+        return slowdown.passed
 
     def _note_slowdown(self, now: float) -> _Slowdown:
         """Record that the majority is late. Returns the slowdown that this continues or begins."""

@@ -109,7 +109,9 @@ class RaftState:
         peers = self.peers.copy()
         order_of_moves = {node_id: number for number, node_id in enumerate(self.store.member.pins.addresses)}
 
-        def claim(name: str) -> tuple[object, ...]:
+        def claim(name: str) -> tuple[bool, bool, bool, int, str]:
+            """Return a sort key that is greatest for the member with the best claim to its address: this node, then a
+            connected peer, then one that is not forgotten, then the one that moved there last."""
             is_this_node = name == self.address
             is_connected = name in peers and peers[name].connected
             is_member = name in members.all

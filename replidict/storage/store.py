@@ -427,7 +427,7 @@ class Store:
         """
         recovered = self.member.recovered
         if recovered is None or recovered.last_index != self.log.last_index:
-            return False
+            return False  # the cluster was not recovered here, or its log has grown since
         if len(self.log) == 0:  # an earlier call has skipped them
             return False
         self.flush()
@@ -498,7 +498,7 @@ class Store:
 
         An entry is never deleted before the state table includes it, or while `wanted_after` still requires it. About
         `log_retain` entries are kept, or fewer if these take too many bytes. Pass `retain_bytes` if the disk is full:
-        it replaces the usual limit of `LOG_RETAIN_BYTES`, and no entries are kept for archives.
+        it replaces the usual limit of `LOG_RETAIN_BYTES`, and no entries are kept for a `LogKeeper`.
         """
         most_bytes = log.LOG_RETAIN_BYTES if retain_bytes is None else retain_bytes
         excess = self.log.excess(self.log_retain, most_bytes, log.COMPACT_STEP)
@@ -506,10 +506,10 @@ class Store:
         last_deletable = min(last_in_excess, self.applied.index, self.log.durable_index, *self.wanted_after.values())
 
         last = last_deletable
-        has_room_for_archives = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
+        has_room_for_keepers = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
         for keeper in self._keepers:
             kept_after = keeper.kept_after()
-            if has_room_for_archives and kept_after is not None:
+            if has_room_for_keepers and kept_after is not None:
                 last = min(last, kept_after)
         self.is_held_back = last < last_deletable
         for keeper in self._keepers:

@@ -246,7 +246,8 @@ class Votes:
         well = sum(self._seen[address].health.is_well for address in self._voters)
         new_majority = (count + 1) // 2 + 1
         would_depend_on_standby = self._promotion_raises_majority() and well < new_majority
-        if well < count and would_depend_on_standby and not self._closing:
+        is_voter_down = well < count
+        if is_voter_down and would_depend_on_standby and not self._closing:
             return None
         return self._promote_best(f"the cluster had {count} of {self._voter_count} voters")
 

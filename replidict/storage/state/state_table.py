@@ -112,19 +112,27 @@ class Edits(msgspec.Struct, array_like=True):
 
     def write(self, db: sqlite3.Connection) -> None:
         """Make the edits in the caller's transaction."""
-        for start in range(0, len(self.removed), RANGE_ROWS):
-            part = self.removed[start : start + RANGE_ROWS]
-            is_consecutive = part[-1] - part[0] + 1 == len(part)
-            if is_consecutive and len(part) == RANGE_ROWS:
-                db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
-            else:
-                put(db, *schema.DELETE_STATE, [(position,) for position in part])
+        _delete_state_rows(db, self.removed)
         put(db, *schema.PUT_STATE, self.rewritten)
         put(db, *schema.DELETE_SYSTEM_ROWS, [(name,) for name in self.names])
-        put(db, *DELETE_VALUE, [(each,) for each in self.values])
+        put(db, *DELETE_VALUE, [(value_id,) for value_id in self.values])
 
 
 _NO_EDITS = Edits()
+
+
+def _delete_state_rows(db: sqlite3.Connection, positions: list[int]) -> None:
+    """Delete the rows at these ascending positions, `RANGE_ROWS` at a time. If that many are consecutive, delete them
+    as one range, which is faster."""
+    for start in range(0, len(positions), RANGE_ROWS):
+        part = positions[start : start + RANGE_ROWS]
+        first = part[0]
+        last = part[-1]
+        is_whole_range = len(part) == RANGE_ROWS and last - first + 1 == RANGE_ROWS
+        if is_whole_range:
+            db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (first, last))
+        else:
+            put(db, *schema.DELETE_STATE, [(position,) for position in part])
 
 
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
@@ -424,7 +432,7 @@ class StateTable:
         """Make the deletions, and write the state rows `puts`. What is too much for one transaction is only recorded
         (see "edits" above). `changed_names` are the rows of `kept` that this step writes or deletes."""
         most_deletions = DELETE_AT_ONCE
-        if len(self.leftover) >= len(deletions):
+        if len(self.leftover) >= len(deletions):  # deleting them now is cheaper than rewriting a long record
             most_deletions *= BESIDE_LEFTOVER
         rows = min(len(deletions), most_deletions) + len(puts)
         may_record = rows > PIECE_ROWS and self._file.format.level >= UNFINISHED_LEVEL
