@@ -53,9 +53,15 @@ from replidict.transport.sockets import Target, closed_on_error, connected, look
 # 3. A connection that fails is closed. Every later request on it raises an error that contains the reason.
 
 
-SILENCE = 10.0  # after this many seconds without any message, the connection counts as lost
-GRACE = 2.0  # how much longer than the request's timeout to wait for an answer, in seconds
+SILENCE = 10.0
+"""After this many seconds without any message, the connection counts as lost."""
+
+GRACE = 2.0
+"""How much longer than the request's timeout to wait for an answer, in seconds."""
+
 READ_BYTES = 256 * 1024
+"""How many bytes are read from the socket at once."""
+
 MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_frame_bytes
 """Large enough for any answer, regardless of the node's `Options`."""
 

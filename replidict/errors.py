@@ -317,6 +317,8 @@ BY_NAME = {
 }
 
 _TOKEN = r"""the token (?:'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*")"""
+"""The pattern of the words by which a message names a token."""
+
 _RELEASED_TEXTS: dict[type[ReplidictError], str] = {
     MissingRight: f"{_TOKEN} may not ",
     TooManyRequests: f"{_TOKEN} holds or awaits ",

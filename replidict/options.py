@@ -233,6 +233,8 @@ def parse_size(text: str) -> int:
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 # A capital M is not a unit, because it often means months.
 _AMOUNT = r"(\d+(?:\.\d+)?) ?((?i:(?:second|sec|minute|min|hour|hr|day|week)s?|[shdw])|ms|m)"
+"""The pattern of a number with its unit, such as `5 min`."""
+
 DURATION = rf"{_AMOUNT}(?:,? ?(?:and )?{_AMOUNT})*"
 """The pattern of a duration with units."""
 

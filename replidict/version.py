@@ -21,6 +21,8 @@ class Release(NamedTuple):
 
 
 THIS = Release(LEVEL, __version__)
+"""The release that this code belongs to."""
+
 OLDEST = Release(5, "0.5.0")
 """The oldest release whose nodes and programs can work together with those of this release."""
 

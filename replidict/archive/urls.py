@@ -41,6 +41,8 @@ from replidict.storage.damage import describe_error
 from replidict.storage.directory import absolute
 
 S3 = ("s3", "s3a")
+"""The protocols that stand for S3."""
+
 OBJECT_STORES = {
     **dict.fromkeys(S3, "s3fs"),
     **dict.fromkeys(("gs", "gcs"), "gcsfs"),

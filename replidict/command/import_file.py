@@ -56,8 +56,10 @@ from replidict.protocol import client_messages as msg
 ROWS = 1000
 """How many entries to check between two updates of the progress bar."""
 BATCH = 2000
+"""The maximum number of entries in one command. Larger commands would delay other clients' writes."""
+
 BATCH_BYTES = 256 * 1024
-"""The maximum number of entries, and of bytes, in one command. Larger commands would delay other clients' writes."""
+"""The maximum number of bytes in one command."""
 
 
 class Checked:

@@ -27,6 +27,8 @@ from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.schedules.records import decode_record, described, records_of
 
 PREFIX_MAX = 1000
+"""How many characters the prefix of a queue may have."""
+
 SHOWN = 10
 """How many queues a hint names."""
 NUMBER = click.IntRange(0, NUMBER_MAX)

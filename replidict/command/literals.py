@@ -154,6 +154,8 @@ _CONSTRUCTORS: dict[str, Callable[..., Any]] = {
     **{f"datetime.{kind.__name__}": kind for kind in (dt.datetime, dt.date, dt.time, dt.timedelta, dt.timezone)},
     "zoneinfo.ZoneInfo": ZoneInfo,
 }
+"""The calls that may appear in the `repr` of stored values, by name."""
+
 _CONSTANTS = {"nan": math.nan, "inf": math.inf, "datetime.timezone.utc": dt.UTC}
 """Names that may appear in the `repr` of stored values, in addition to Python literals."""
 

@@ -19,6 +19,8 @@ from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, 
 from replidict.api.for_adapters import copies_everything, expects_confirmation, fullest_quotas, round_trips
 
 ROLES = get_args(get_type_hints(Status)["role"])
+"""The values that `Status.role` can have."""
+
 GAUGES = {
     "term": "Raft term",
     "commit_index": "Last log entry known to be on a majority's disks",
@@ -37,6 +39,8 @@ GAUGES = {
     "failure_tolerance": "How many more voters can be lost right now without stopping writes",
     "queued_writes": "Writes that wait to be sent",
 }
+"""The figures that are exported as gauges, each with its help text."""
+
 COUNTERS = {
     "scrub_passes": "How often this node read its whole file in the background",
     "scrub_bytes": "Bytes that this node read of its file in the background",
@@ -44,6 +48,8 @@ COUNTERS = {
     "entries_deleted": "Log entries that conflicted with a leader's",
     "entries_resent": "Log entries that this leader sent more than once",
 }
+"""The figures that are exported as counters, each with its help text."""
+
 QUEUES_TIMEOUT = 1.0
 """How long a process without a full copy waits for the counts of the queues, and for the quotas, in seconds."""
 

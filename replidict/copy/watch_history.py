@@ -201,16 +201,20 @@ class Waiters:
 
 
 PIECE_BYTES = 180
+"""The memory that Python needs for a piece, in bytes, without its changes."""
+
 CHANGE_BYTES = 180
-"""The memory that Python needs for a piece, and for each change in it, in bytes. Keys and values are not included."""
+"""The memory that Python needs for each change in a piece, in bytes, without its key and value."""
 
 DROP_AT_ONCE = 2_000
 """Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
 may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
 
 MIRRORED_ENTRIES = 1_000
+"""How many changes `MirroredChanges` keeps. A transaction that falls further behind compares all its reads once."""
+
 MIRRORED_BYTES = 500_000
-"""The limits of `MirroredChanges`. A transaction that falls further behind compares all its reads once."""
+"""How many bytes `MirroredChanges` keeps."""
 
 FEW_CHANGES = 100
 """A piece with at most this many changes is searched without a `ChangeIndex`."""

@@ -59,6 +59,8 @@ from replidict.token_keys import is_token
 
 
 METHODS = {"GET", "HEAD", "PUT", "DELETE", "POST"}
+"""The methods that are counted by name. All others are counted together."""
+
 ROUTES = {
     "/", "/live", "/kv", "/transaction", "/watch", "/status", "/members", "/locks", "/healthz", "/readyz", "/metrics",
 }  # fmt: skip
@@ -158,6 +160,8 @@ def _route(path: str) -> str:
 READY_WITHIN = 1.0
 """How long `/readyz` waits for a majority to confirm that this node is up to date, in seconds."""
 MEMBERS_WITHIN = 5.0
+"""How long a request waits for the list of members or of locks, in seconds."""
+
 MAX_PAGE_BYTES = 1024 * 1024
 """A page of keys ends when it exceeds this size, in bytes."""
 

@@ -101,7 +101,11 @@ TAKING_SECONDS = 30.0
 DROPPED_BYTES = 8 * 1024 * 1024
 """If the server has to discard more than this many bytes from a client, it resets the connection."""
 _DESCRIPTORS = descriptor_limit()
+"""How many files and sockets this process may have open."""
+
 MAX_CONNECTIONS = min(500, _DESCRIPTORS // 2)
+"""How many connections are served at once."""
+
 MAX_REJECTED = min(100, _DESCRIPTORS // 8)
 """How many connections above `MAX_CONNECTIONS` are answered with an error. Any more are closed immediately."""
 ACCEPTS_AT_ONCE = 16

@@ -21,6 +21,8 @@ from starlette.responses import JSONResponse, Response
 from replidict import errors
 
 MEDIA_TYPE = "application/problem+json"
+"""The content type of a response that describes an error."""
+
 RETRY_AFTER = {"Retry-After": "1"}
 """One second, which is about how long an election takes."""
 

@@ -33,6 +33,8 @@ from replidict.options import parse_duration
 TIMEOUT = 10.0
 """The default timeout of an operation, in seconds."""
 MAX_TIMEOUT = 60.0
+"""The longest `timeout` that a request may ask for, in seconds."""
+
 LIMIT = 100
 """The default number of keys on a page."""
 MAX_LIMIT = 1000

@@ -52,6 +52,8 @@ KEEP_ALIVE_SECONDS = 75
 """How long an idle connection stays open. Load balancers commonly keep theirs for 60 seconds, and answer with 502 if
 the server closes one just as they reuse it."""
 GRACE_SECONDS = 10
+"""How long a server that is stopping waits for the requests in progress."""
+
 BACKLOG = 2048
 """The largest number of connections that may wait to be accepted."""
 TOKEN_MIN_BYTES = 8

@@ -42,6 +42,8 @@ def _label(probe: int, sample: bytes) -> bytes:
 
 
 _NO_SAMPLE: Final = LABEL + b"\0"
+"""The label of a codec for which no probe gives a usable sample."""
+
 _BUILT_IN: Final = [_label(number, DEFAULT_CODEC.encode(probe)) for number, probe in enumerate(PROBES)]
 """The labels that a codec has if it encodes the probes as the built-in codec does."""
 

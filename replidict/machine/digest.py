@@ -29,9 +29,10 @@ from replidict.machine.outcomes import Changes, Columns, Item, KeyChange, Sessio
 from replidict.runtime.long_work import free, paced
 
 GATHER_ROWS = 2_000
+"""Changed rows are hashed when there are this many of them. Hashing them takes a few milliseconds."""
+
 GATHER_BYTES = 16 * 1024 * 1024
-"""Changed rows are hashed when there are `GATHER_ROWS` of them, or when the total size of the commands that changed
-them reaches `GATHER_BYTES`. Hashing them takes a few milliseconds."""
+"""Changed rows are also hashed when the commands that changed them have this many bytes in total."""
 
 SETTLE_ROWS = 5_000
 """If more rows than this are waiting to be hashed, each call to `follow` reduces the backlog by this many."""

@@ -65,14 +65,22 @@ TRIED_MAX = 100
 """How often a job is passed on within one attempt (rule 8). Changing this needs a new feature level."""
 
 WORKER_DIED = "the worker died, was closed, or lost contact with the cluster"
+"""The error that the state machine gives to a job whose worker is gone."""
+
 OUT_OF_TIME = "the worker ran out of time: the job took longer than its time_limit"
+"""The error that the state machine gives to a job that has exceeded its time limit."""
+
 GIVEN_BACK = "the worker gave the job back on its last attempt"
-"""The errors that the state machine itself gives to a job."""
+"""The error that the state machine gives to a job that is given back with no attempt left."""
 
 REMOVED = "it was cancelled, or its key was removed"
+"""Why a living worker loses a job that no longer exists."""
+
 OVERWRITTEN = "another value was stored under its key"
+"""Why a living worker loses a job that was replaced."""
+
 TOO_SLOW = "it took longer than its time_limit"
-"""The reasons why a living worker loses a job."""
+"""Why a living worker loses a job that has exceeded its time limit."""
 
 REASONS_KEPT = 10_000
 """The maximum size of `QueueTable.taken_away`."""

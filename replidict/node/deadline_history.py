@@ -10,6 +10,8 @@ from collections.abc import Hashable, Iterable
 from itertools import takewhile
 
 MAX_BYTES = 4 * 1024 * 1024
+"""How much memory the history may take before its oldest entries are dropped."""
+
 ENTRY_BYTES = 160
 """The memory that an entry takes, besides the characters of its key."""
 

@@ -25,8 +25,10 @@ from replidict.runtime.gil import HAS_GIL
 from replidict.runtime.threads import clock
 
 SAMPLE_EVERY = 0.1
+"""Samples are taken at least this many seconds apart."""
+
 SAMPLES = 10
-"""The figures are means of this many samples, which are taken at least `SAMPLE_EVERY` seconds apart."""
+"""The figures are means of this many samples."""
 
 LONG_SAMPLES = 2
 """The program is busy if at least this many samples were long (rule 2). One could be a garbage collection."""

@@ -45,6 +45,8 @@ GRACE = 3.0
 """How long a node process waits for another connection after the last program has died, in seconds."""
 
 POLL_INTERVAL = 0.5
+"""How long the node process waits for news of its programs before it checks its state again, in seconds."""
+
 STOP_WITHIN = 45.0
 """How long the node process waits for its programs to disconnect after a stop signal, in seconds. This is longer
 than the 30 s that gunicorn gives its workers, and shorter than the 90 s after which systemd kills a service."""

@@ -478,7 +478,9 @@ def create(connection: sqlite3.Connection) -> None:
 # threads.
 
 
-_MANY = 256  # rows per statement; using only a few sizes lets SQLite reuse prepared statements
+_MANY = 256
+"""How many rows a large statement writes. Using only a few sizes lets SQLite reuse prepared statements."""
+
 ONE_STATEMENT = 32
 """`put` writes up to this many rows with a single statement."""
 

@@ -70,7 +70,11 @@ from replidict.storage.disk_space import NO_ROOM
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 
 HEADER_BYTES = 32
+"""The size of the header of SQLite's write-ahead log."""
+
 FRAME_HEADER_BYTES = 24
+"""The size of the header that precedes each page in that log."""
+
 FRAMES = 1_000
 """A node copies the log to the database (a checkpoint) when it has this many frames. A higher limit would mean fewer
 checkpoints, but a higher worst-case write latency."""

@@ -34,7 +34,11 @@ if TYPE_CHECKING:
 
 
 MAGIC = "replidict"
+"""The word in a `Hello` by which replidict's protocol is recognized."""
+
 VERSION = 1
+"""The version of the protocol. Both ends of a connection must have the same one."""
+
 LEGACY_LEVEL_MAX = 6
 """The most that `Hello.level` says, because a leader of 0.6.0 ignores the holds of peers with a higher level."""
 NONCE_BYTES = 32

@@ -44,6 +44,8 @@ TEMPORARY_MAX = PATH_MAX - len(f"/replidict-12345678/d/{NAME}.new")
 """The longest path of a temporary folder in which `_linked` has room, in bytes."""
 
 READ_BYTES = 64 * 1024
+"""How many bytes are read from a socket at once."""
+
 FULL_BYTES = 1024 * 1024
 """While more bytes than this are waiting to be sent, the owner of a connection should not queue any more."""
 

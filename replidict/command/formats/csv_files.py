@@ -34,7 +34,11 @@ HEADER_WITHIN = 100
 """The header must be within this many lines."""
 
 _DECLARATION = re.compile(r'"?sep=([^\w"])"?[,;\t ]*', re.IGNORECASE)
+"""A first line that declares the delimiter, such as `sep=;`."""
+
 _QUOTED = re.compile(r'"[^"]*"')
+"""Matches a part of a line that is in double quotes."""
+
 _EXTRA = " extra"
 """Where sqlite-utils puts cells beyond the last column. No name in a `_Row` begins with a space."""
 

@@ -44,7 +44,11 @@ _BY_SUFFIX = {
 """The formats that are not supported, or not without `--key`."""
 
 _COMMENTS = r"(?>\s++|[#;!][^\n]*+)*+"
+"""The pattern of any number of comments and blank lines."""
+
 _BARE_VALUE = r"[=:][ \t]*+[^\s\"'\[{]"
+"""The pattern of `=` or `:`, followed by the start of a value without quotes or brackets."""
+
 _BY_CONTENT = {
     _XML: re.compile(r"\s*+<[?!\w]"),
     _YAML: re.compile(rf"{_COMMENTS}(?:---|- |[\w.-]++:\s)"),
@@ -70,6 +74,9 @@ _RESPELLED = re.compile(r"^[^\n=#]*+=[ \t]*+(?:\+\d|-?\d++\.\d{2,}+(?<=0)(?![\w.
 """A value that changes if it is taken for a number, such as the phone number +4930123 or the version 3.10."""
 
 _PLAIN_LINE = r"[ \t]*+(?>\#[^\n]*+|\[[\w-]++\]|[\w-]++[ \t]*+=[ \t]*+(?:true|false|0|-?[1-9]\d*+%s))?+[ \t]*+$"
+"""The pattern of a line that is blank, a comment, a section, or sets a boolean or an integer. `%s` stands for further
+kinds of values."""
+
 _NOT_PLAIN = {
     _INI: re.compile("^(?!" + _PLAIN_LINE % r"""|"[^"\\\n]*+"|'[^'\n]*+'""" + ")", re.MULTILINE),
     _PROPERTIES: re.compile("^(?!" + _PLAIN_LINE % "" + ")", re.MULTILINE),

@@ -26,6 +26,8 @@ from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 
 MARK = "replidict_export"
+"""The field that marks the first and the last line of an export."""
+
 BEGIN = {MARK: 1}
 """The first line of an export."""
 

@@ -19,6 +19,8 @@ CHUNK = 64 * 1024
 """How many bytes to read at a time."""
 
 _CONVERT = "save what is in it as JSON, TOML or CSV"
+"""The advice for a binary file that can't be imported."""
+
 _BINARY = {
     b"SQLite format 3": "an SQLite database: pass --table NAME and --key COLUMN",
     **dict.fromkeys([b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05"], f"a pickle: {_CONVERT}"),

@@ -68,6 +68,8 @@ def _text_of(value: Any) -> str:
 
 
 _SIMPLE = (bytes, bytearray, Decimal, dt.date, dt.timedelta, UUID)
+"""The types that msgspec can convert back from JSON by itself."""
+
 _READERS: dict[str, Callable[[Any], Any]] = {
     "msgpack": lambda text: decode(b64decode(text, validate=True)),
     "datetime": partial(_from_iso, dt.datetime),

@@ -14,6 +14,8 @@ from replidict.machine.decoding import MAX_DEPTH
 
 # Closing quotes are optional, so that a string that is cut off is scanned only once.
 _PART = r"""(?:[\w+-]++|"(?>[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?)"""
+"""The pattern of one part of a dotted name: a bare word or a quoted string."""
+
 _TOKEN = re.compile(
     rf"""(?P<comment>\#[^\n]*+) | (?P<open>[\[{{]) | (?P<close>[\]}}])
       | "{{3}}(?>[^"\\]++|\\.|"(?!"{{2}}))*+"{{0,5}}

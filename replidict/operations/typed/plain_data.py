@@ -27,7 +27,11 @@ from replidict.machine.codec import encode
 SCALARS: Final = frozenset(
     {NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID, dt.datetime, dt.date, dt.time, dt.timedelta}
 )
+"""The classes of plain data that contain no other values."""
+
 SEQUENCES: Final = (list, tuple, deque)
+"""The classes whose items are matched by position."""
+
 NESTED: Final = frozenset({dict, list, tuple})
 """The classes of plain data that can contain an object with named fields."""
 

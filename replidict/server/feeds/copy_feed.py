@@ -46,6 +46,8 @@ from replidict.version import LEVEL, THIS, Release
 logger = Logger(__name__)
 
 THREADS = 4
+"""How many threads each of the two pools of workers may have."""
+
 STEP_BYTES = 512 * 1024
 """How much work one step does for the processes that get effects, as `EffectFeed.send` counts it."""
 STATUS_INTERVAL = 1.0
