@@ -10,8 +10,8 @@ Rules:
    the leader to its majority. Otherwise the write would wait just as long on any other node.
 5. No answer is overdue while a large transfer makes progress (see `transfers`).
 6. Moving doesn't help if all nodes are behind, or if the process's own line is slow. So each move away from a node that
-   is behind or late doubles the tolerance for both. It is reset when a current node has answered promptly for
-   `WELL_AFTER` seconds, or when the leader changes.
+   is behind or late doubles the tolerance for that fault, but not for the other one. Both are reset when a current node
+   has answered promptly for `WELL_AFTER` seconds, or when the leader changes.
 7. If the process knows no other node, it only leaves a silent one, to connect to it again.
 
 `tests/remote/situations.py` has a table of situations and their verdicts.
@@ -73,10 +73,14 @@ class NodeJudge:
         """The caller must call its `step` before it asks for a verdict."""
         self._has_other = has_other
         self._is_loading = is_loading
-        self._tolerance = 1  # the factor of rule 6
+        self._reset_tolerance()
         self._troubled_at = -inf  # when the process last moved, or got a late answer
         self._led_at = now  # when a current node with a leader was last heard, on any connection
         self.on_connected(now)
+
+    def _reset_tolerance(self) -> None:
+        self._patience = PATIENCE
+        self._tolerated_lag = FAILOVER_AFTER
 
     # -- what happens -------------------------------------------------------------------------------------------------
 
@@ -105,7 +109,7 @@ class NodeJudge:
         self._arrived_at = min(self._arrived_at, self.clock.at(now))
         self._has_leader = has_leader
         if is_new_term:  # with another leader, other nodes may be the slow ones
-            self._tolerance = 1
+            self._reset_tolerance()
 
     def on_ping(self, now: float) -> None:
         """Note that a ping was sent on the main connection."""
@@ -127,7 +131,7 @@ class NodeJudge:
         if round_trip > PROMPT or self._links_delay_writes:
             self._troubled_at = now
         elif self.health.is_current and now >= self._troubled_at + WELL_AFTER:
-            self._tolerance = 1
+            self._reset_tolerance()
 
     def on_side_pong(self, pong: Pong, now: float) -> None:
         """Note an answer on the side connection. It is a sign of life only while a write blocks the main one."""
@@ -176,6 +180,7 @@ class NodeJudge:
         if not self._has_leader and self.clock.now >= self._leaderless_until:
             return Verdict("it has no leader")
         if self.health.lag >= self._tolerated_lag and self._has_other():
+            self._tolerated_lag = min(2 * self._tolerated_lag, WELL_AFTER)
             return self._leave_slow_node("it has fallen behind its cluster")
         return None
 
@@ -190,10 +195,12 @@ class NodeJudge:
         self._excuse(self.transfers.advanced_at)
         if now < self._overdue_at or not self._has_other():
             return None
-        return self._leave_slow_node(
+        why = (
             f"an answer has been overdue for {self._patience:g} s, so the link to it, or from it to the leader, is "
             "slow or loses packets"
         )
+        self._patience *= 2
+        return self._leave_slow_node(why)
 
     @property
     def node_due(self) -> float:
@@ -209,21 +216,12 @@ class NodeJudge:
         return self._overdue_at + self.clock.paused
 
     def _leave_slow_node(self, why: str) -> Verdict:
-        """Return the verdict, and be more tolerant of the next node (rule 6)."""
-        self._tolerance *= 2
+        """Return the verdict, and keep the raised tolerance for the next node (rule 6)."""
         self._troubled_at = self.clock.now
         return Verdict(why, is_slow=True)
 
     def _excuse(self, until: float) -> None:
         self._excused_until = max(self._excused_until, until)
-
-    @property
-    def _patience(self) -> float:
-        return PATIENCE * self._tolerance
-
-    @property
-    def _tolerated_lag(self) -> float:
-        return min(FAILOVER_AFTER * self._tolerance, WELL_AFTER)
 
     @property
     def _leaderless_until(self) -> float:

@@ -132,12 +132,17 @@ SITUATIONS = [
     Situation(
         "a link is slow after a node was behind",
         {5: STALE, 8: dict(age=0), 10: NO_ANSWERS},
-        {7.625: BEHIND, 16.125: OVERDUE}, 17,
+        {7.625: BEHIND, 13.125: OVERDUE}, 17,
+    ),
+    Situation(
+        "a link is slow after every node was behind for a minute",
+        {5: STALE, 57: dict(age=0), 60: NO_ANSWERS},
+        dict.fromkeys([7.625, 12.75, 21.875, 39, 56.125], BEHIND) | {63.125: OVERDUE}, 65,
     ),
     Situation(
         "a node is behind after a link was slow",
         {5: NO_ANSWERS, 8: dict(delay=0), 10: STALE},
-        {8: OVERDUE, 14.625: BEHIND}, 15,
+        {8: OVERDUE, 12.625: BEHIND}, 15,
     ),
 
     # Late writes

@@ -86,7 +86,12 @@ def large_transfers_must_advance() -> Replacements:
 @mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
 def patience_doubles() -> Replacements:
     """A program on a slow line keeps moving."""
-    yield NodeJudge, "_leave_slow_node", lambda self, why: Verdict(why, is_slow=True)
+
+    def leave_slow_node(self, why):
+        self._reset_tolerance()
+        return Verdict(why, is_slow=True)
+
+    yield NodeJudge, "_leave_slow_node", leave_slow_node
 
 
 @mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
