@@ -196,6 +196,15 @@ def test_a_clock_that_jumps(d):
     assert [at(d, seconds) for seconds in (160, 199, 299, 302)] == ["a", "a", "later", "last"]
 
 
+def test_a_clock_that_is_set_back_between_two_writes(d):
+    """The clock showed 200 s before the second write, although no write has a time between 150 and 400 s."""
+    stamper = runner_of(d).node.engine.replicated_log._stamp
+    for elapsed, seconds, value in (100, 100, "a"), (300, 150, "after it was set back"), (550, 400, "last"):
+        stamper._cluster_ms = lambda elapsed=elapsed: 1000 * elapsed
+        write_at(d, (seconds, value))
+    assert [at(d, seconds) for seconds in (200, 299, 302)] == ["a", "a", "after it was set back"]
+
+
 def test_no_times_below_level_5(tmp_path):
     """A directory that 0.4.0 has left gives its latest state without being opened, but none at an earlier time."""
     with tarfile.open(OLD / "closed.tar.gz") as tar:
