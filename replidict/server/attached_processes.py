@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -75,8 +75,6 @@ class NodeProcessState(logging.Handler):
         """Connections that the main thread takes over. Each comes with the attached process's last message, or None if
         that process died. A connection is queued here if no other connection remains, or if it comes from a
         `replidict serve` that wants to take over the node (`GiveWay`)."""
-        self.users: Callable[[], list[int | None]] = list
-        """Returns the ids of the connected processes."""
 
     def take_over(self, message: msg.Leave | msg.GiveWay | None, sock: socket.socket) -> None:
         """Pass a connection to the main thread (see `gone`). Called in the node's thread."""
@@ -158,8 +156,6 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._clients = clients
         self._security = security
         self._node_process = node_process
-        if node_process is not None:
-            node_process.users = lambda: [each.pid for each in list(self._processes.values())]
         self._relay = None if node_process is None else node_process.codec
         self._source = None if node_process is None else node_process.source
         if self._relay is not None:
@@ -168,6 +164,10 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._accept_again = inf
         self._watch()
         node.after_step += (self.step,)
+
+    def users(self) -> list[int | None]:
+        """Return the id of the process at each connection, or None where it is unknown. Any thread may call this."""
+        return [each.pid for each in list(self._processes.values())]
 
     def status(self) -> Status:
         """Return the node's status, including the attached processes. Any thread may call this."""

@@ -150,7 +150,7 @@ class _Lifetime:
                     return
                 self._left.append(sock)
                 until = clock() + (GRACE if message is None else 0.0)
-            users = self._process.users()
+            users = runner.users()
             # After a stop signal, wait only for programs in the same control group. Those in other groups start a
             # new node process when this one exits.
             if self._stop_by < inf:

@@ -228,7 +228,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
     def _check_for_newcomer(self) -> None:
         """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
         is about to exit, so it lets the newcomer in."""
-        if self._node_process is None or self._node_process.users():
+        if self._node_process is None or self.users():
             self.node.store.file.check_files()
 
     def _load_node(
@@ -410,6 +410,10 @@ class NodeRunner(ThreadRunner, ProgramListener):
                 self.node, self.path, self.cluster, self.backups, self._security_settings, node_process, clients
             )
         ).result()
+
+    def users(self) -> list[int | None]:
+        """See `AttachedProcesses.users`."""
+        return [] if self._attached is None else self._attached.users()
 
     def _serve(self, clients: Clients) -> None:
         """Begin to handle the requests of these clients."""
