@@ -3,8 +3,9 @@
 Apply
     The engine passes each committed entry to `apply`, in the order of the log.
 Snapshot
-    After some entries, the engine calls `take_changes`, and the store writes those changes to its state table. A
-    snapshot is a copy of that table (`storage.snapshot.create`), so the machine never pauses to serialize its state.
+    Snapshots are incremental, so there is no method that serializes the whole state. After some entries, the engine
+    calls `take_changes`, and the store writes those changes to its state table. That table is the node's own snapshot:
+    the log is compacted behind it. A follower that needs a snapshot gets a copy of it (`storage.snapshot.create`).
 Restore
     A node that starts, or has received a snapshot, reads the table into a `LoadedState`, and passes it to `restore`.
 """
