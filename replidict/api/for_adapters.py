@@ -406,7 +406,10 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
 
 def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
     """Remove keys as soon as the cluster takes writes, and before this process's later writes and linearizable reads.
-    Never blocks. Nothing is removed if the dict is closed first."""
+    Never blocks. Nothing is removed if the dict is closed first.
+
+    This also removes what other processes have stored meanwhile, so use it only for copies of data kept elsewhere.
+    """
     proposals = d._core.copy.proposals
     for encoded in map(d._core.keyspace.encode, keys):
         if proposals.queued < DEFERRED_MAX:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -162,14 +162,14 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
+        self._ensure_quota(mapping)
         keys = {self._key(key): key for key in mapping}
         values = {made: mapping[key] for made, key in keys.items()}
         sessions = {made for made, key in keys.items() if _is_session(key)}
         ttl = self._ttl(timeout)
-        make_room = partial(self._ensure_quota, mapping)
         with self._refusing():
             failed = replace_entries(
-                self._entries, values, lambda made, value: self._prepared(keys[made], value), ttl, sessions, make_room
+                self._entries, values, lambda made, value: self._prepared(keys[made], value), ttl, sessions
             )
         return [key for key in mapping if self._key(key) not in failed] if failed else list(mapping)
 

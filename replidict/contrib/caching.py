@@ -4,8 +4,7 @@ Rules:
 
 1. If the dict is full or a value is too large, the write reports that with its result, and logs a warning. A value that
    can't be encoded raises an error.
-2. Either way, the key doesn't keep its outdated value. If a write fails in an outage, the process removes that value
-   when the cluster is back, because callers such as Django's `cached_db` only log the error.
+2. Either way, the key doesn't keep its outdated value. Only during an outage can that not be removed.
 3. A session that has no other copy keeps its value, and the write always raises the error.
 4. A session may contain whatever its framework's other stores accept, such as enums. Only the parts that the dict can't
    store are converted, so every release can read the result.
@@ -18,7 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from replidict import EncodingError, ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import can_encode, delete_later
+from replidict.api.for_adapters import can_encode
 from replidict.contrib.entries import TimedEntries, lacks_room, log_dropped
 
 
@@ -28,23 +27,16 @@ def replace_entries(
     prepare: Callable[[str, Any], Any],
     ttl: float | None,
     sessions: Container[str],
-    make_room: Callable[[], object],
 ) -> set[str]:
-    """Call `make_room`, and store what `prepare` returns for each key and value. Returns the keys for which there was
-    no room."""
-    outdated = [key for key in values if key not in sessions]
+    """Store what `prepare` returns for each key and value. Returns the keys for which there was no room."""
     try:
-        make_room()
         failed = entries.store({key: prepare(key, value) for key, value in values.items()}, ttl)
-        if left_out := [key for key in outdated if key in failed]:
-            entries.delete_many(left_out)
     except Exception as error:
         if isinstance(error, EncodingError) or not isinstance(error, ReplidictError):  # pickle may raise anything
-            entries.delete_many(outdated)
-        else:
-            with suppress(ReplidictError):  # the dict has stopped, as the first error says
-                delete_later(entries.d, outdated)
+            entries.delete_many(key for key in values if key not in sessions)
         raise
+    if outdated := [key for key in failed if key not in sessions]:
+        entries.delete_many(outdated)
     for key, refusal in failed.items():
         drop_or_raise(refusal, key in sessions)
     return set(failed)

@@ -16,13 +16,17 @@ Rules:
    doesn't keep its old value. Sessions have rules of their own (see `caching`).
 5. `MAX_ENTRIES` counts and evicts only the entries with the alias's own `KEY_PREFIX`. Aliases often have the same one,
    so a session is evicted only to make room for another session.
+6. The session engine `cached_db` changes the database first, and only logs a failed `set`. So if a write of such a
+   session fails, the process removes the cached copy when the cluster is back. No other key is removed that late,
+   because by then it may be another process's lock or counter, or the only copy of a value.
 """
 
 from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from decimal import Decimal
 from functools import cached_property
 from typing import Any
@@ -39,7 +43,7 @@ from django.utils.module_loading import import_string
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import max_bytes_of, outermost, redacted, warn_caller
+from replidict.api.for_adapters import delete_later, max_bytes_of, outermost, redacted, warn_caller
 from replidict.contrib.caching import drop_or_raise, replace_entries, storable
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import (
@@ -239,17 +243,25 @@ class ReplidictCache(BaseCache):
         keys = {self.make_and_validate_key(key, version): key for key in data}
         values = {made: data[key] for made, key in keys.items()}
         sessions = {made for made, key in keys.items() if _has_no_other_copy(key)}
-        ttl = self._ttl(timeout)
-
-        def make_room() -> None:
-            if ttl != 0:
+        with self._following_the_database(keys):
+            if (ttl := self._ttl(timeout)) != 0:
                 self._make_room(keys)
-
-        with self._refusing:
-            failed = replace_entries(
-                self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions, make_room
-            )
+            with self._refusing:
+                failed = replace_entries(
+                    self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+                )
         return [key for made, key in keys.items() if made in failed]
+
+    @contextmanager
+    def _following_the_database(self, keys: Mapping[str, Any]) -> Iterator[None]:
+        """Apply rule 6 to a write. `keys` has the caller's keys by those in the dict."""
+        try:
+            yield
+        except ReplidictError:
+            if copies := [made for made, key in keys.items() if _is_in_the_database(key)]:
+                with suppress(ReplidictError):  # the dict has stopped, as the first error says
+                    delete_later(self._dict, copies)
+            raise
 
     @override
     @guarded
@@ -297,7 +309,9 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._entries.delete(self.make_and_validate_key(key, version))
+        made = self.make_and_validate_key(key, version)
+        with self._following_the_database({made: key}):
+            return self._entries.delete(made)
 
     @override
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -417,9 +431,14 @@ def _is_session(key: object) -> bool:
     return isinstance(key, str) and key.startswith(SESSIONS)
 
 
-def _has_no_other_copy(key: Any) -> bool:
+def _is_in_the_database(key: object) -> bool:
+    """Whether this is the key of a session of the engine `cached_db`."""
+    return isinstance(key, str) and key.startswith(CACHED_DB)
+
+
+def _has_no_other_copy(key: object) -> bool:
     """Whether this is the key of a session that is not in the database, too."""
-    return _is_session(key) and not key.startswith(CACHED_DB)
+    return _is_session(key) and not _is_in_the_database(key)
 
 
 def _as_in_the_database(value: Any) -> Any:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import date
 from enum import StrEnum
 from http import HTTPStatus
-from unittest.mock import Mock
+from operator import methodcaller
 
 import pytest
 from django.conf import global_settings
@@ -15,6 +15,8 @@ from django.utils.safestring import mark_safe
 from replidict import DictFull, EncodingError, NotCommitted, ReplicatedDict
 from replidict.contrib import entries
 from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.django import CACHED_DB
+from replidict.testing import fail_next
 from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK
 
@@ -103,17 +105,26 @@ def test_a_value_that_cannot_be_encoded_removes_the_outdated_ones(small, make, p
     assert [*map(cache.get, "ab")] == [None, None]
 
 
-@pytest.mark.parametrize(
-    ("make", "session"), [(django_cache, "django.contrib.sessions.cacheid"), (ReplidictCache, "session:id")]
-)
-def test_a_write_that_fails_in_an_outage_removes_the_outdated_value_later(small, monkeypatch, make, session):
-    """Otherwise, a caller that only logs the error would serve it once the cluster is back. A session stays."""
+@pytest.mark.parametrize("make", [django_cache, ReplidictCache])
+def test_a_write_that_fails_in_an_outage_removes_nothing_later(small, make):
+    """By then, the key may be another process's lock or counter. Or it is a session with a prefix of its own."""
     cache = make(small)
-    cache.set_many({"a": 1, session: 1})
-    monkeypatch.setattr(entries.TimedEntries, "store", Mock(side_effect=NotCommitted("no majority")))
+    cache.set("a", 1)
+    fail_next(small, NotCommitted)
     with pytest.raises(NotCommitted):
-        cache.set_many({session: 2, "a": 2})
-    assert [*map(cache.get, ["a", session])] == [None, 1]
+        cache.set("a", 2)
+    assert cache.get("a") == 1
+
+
+@pytest.mark.parametrize("write", [methodcaller("set", CACHED_DB, 2), methodcaller("delete", CACHED_DB)])
+def test_the_copy_of_a_session_in_the_database_is_removed_after_an_outage(small, write):
+    """The database has changed already, so the copy would undo that change, or a logout."""
+    cache = django_cache(small)
+    cache.set(CACHED_DB, 1)
+    fail_next(small, NotCommitted)
+    with pytest.raises(NotCommitted):
+        write(cache)
+    assert cache.get(CACHED_DB) is None
 
 
 @pytest.mark.parametrize(
