@@ -86,7 +86,8 @@ def _relative(request: h11.Request) -> h11.Request:
 #
 # 1. A client that sends nothing, sends its request too slowly, or does not read its response is disconnected. An idle
 #    connection gets the whole keep-alive time even before its first request, because load balancers connect in advance.
-# 2. The number of connections is limited, so that the node has enough memory and file descriptors.
+# 2. The number of connections is limited, so that the node has enough memory and file descriptors. At the limit, a
+#    new connection replaces one that has been idle for longer than `HEAD_SECONDS`.
 # 3. A refused client gets an error response. The server then reads and discards any further data for a while.
 #    Closing a socket with unread data would reset the connection, and the response would be lost.
 # 4. A client that half-closes the connection after its last request still gets the response. An event stream, however,
@@ -134,7 +135,7 @@ class LimitedConnection(H11Protocol):
         super().connection_made(transport)
         self._since = self.loop.time()
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
-        if len(self.connections) <= MAX_CONNECTIONS:
+        if len(self.connections) <= MAX_CONNECTIONS or self._close_longest_idle():
             return
         why = f"new clients are refused, because {MAX_CONNECTIONS} are connected: check them, and `ulimit -n`"
         _log_throttle.log("connections", clock(), why)
@@ -228,6 +229,21 @@ class LimitedConnection(H11Protocol):
         answered or has an incomplete body."""
         return self._answered or self.conn.their_state is h11.SEND_BODY
 
+    @property
+    def _awaits_request(self) -> bool:
+        """Whether the connection is open only for a request that may come."""
+        is_ending = self._refused or self.transport.is_closing()
+        return self._is_idle and not is_ending and not self.transport.get_write_buffer_size()
+
+    def _close_longest_idle(self) -> bool:
+        """Make room for this connection (rule 2). Returns whether another one was closed."""
+        idle = [each for each in self.connections if isinstance(each, LimitedConnection) and each._awaits_request]
+        oldest = min(idle, key=lambda each: each._since, default=self)
+        if self._since - oldest._since <= HEAD_SECONDS:
+            return False
+        oldest.transport.close()
+        return True
+
     def _check_client(self) -> None:
         """Disconnect the client if it is too slow (rule 1). Runs every `CHECK_SECONDS`."""
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
@@ -239,7 +255,7 @@ class LimitedConnection(H11Protocol):
         if unsent > 0:
             if waited > TAKING_SECONDS:
                 self._cut()
-        elif self._is_idle and not self._refused:
+        elif self._awaits_request:
             if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
                 self.transport.close()
         elif waited > HEAD_SECONDS and not self.transport.is_closing():

@@ -261,6 +261,16 @@ def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog
     wait_until(lambda: "refused, because 5 are connected" in caplog.text, "it is logged")
 
 
+@pytest.mark.parametrize("sent", [b"", GET])
+def test_an_idle_connection_makes_room(hurried: None, monkeypatch: pytest.MonkeyPatch, port: int, sent: bytes) -> None:
+    """At the limit, it keeps new clients out no longer than a slow request could."""
+    monkeypatch.setattr("replidict.http.connection.MAX_CONNECTIONS", 1)
+    with Client(port, sent) as idle:
+        assert not sent or idle.problem() == "key-absent"
+        wait_until(lambda: _served(port), "a new client is served", timeout=server.KEEP_ALIVE_SECONDS / 2)
+        idle.ends()
+
+
 def _served(port: int) -> bool:
     try:
         return request(port, "GET", "/kv/k")[0] == 404
