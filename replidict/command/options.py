@@ -278,7 +278,7 @@ def _check_names(url: str, settings: dict[str, Any]) -> None:
         if "token" in name.lower() or meant_by(name) in CREDENTIALS:
             raise click.UsageError(unknown_setting(name, url))
         warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
-    own = re.sub(r"\barchive=[^&#]*", "", url)  # an archive's URL may have a token of its own
+    own = re.sub(r"\barchive=[^&#?]*://[^&#]*", "", url)  # an archive's URL may have a token of its own
     if re.search(r"\Wtoken(_file)?=[^&]", own) and not settings.keys() & {"token", "token_file"}:
         raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
 
